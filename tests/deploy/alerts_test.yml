@@ -63,17 +63,41 @@ tests:
   # A node fills up at each home; bob has another one with room, alice a tiny one.
   - interval: 1m
     input_series:
-      - {series: 'collective_node_free_bytes{instance="alice", node="n1"}', values: 900-1x90}
+      - {series: 'collective_node_free_bytes{instance="alice", node="n1"}', values: 480-5x90}
       - {series: 'collective_node_capacity_bytes{instance="alice", node="n1"}', values: 1000x90}
       - {series: 'collective_node_free_bytes{instance="alice", node="n2"}', values: 10x90}
       - {series: 'collective_node_capacity_bytes{instance="alice", node="n2"}', values: 10x90}
-      - {series: 'collective_node_free_bytes{instance="bob", node="n1"}', values: 900-1x90}
+      - {series: 'collective_node_free_bytes{instance="bob", node="n1"}', values: 480-5x90}
       - {series: 'collective_node_capacity_bytes{instance="bob", node="n1"}', values: 1000x90}
-      - {series: 'collective_node_free_bytes{instance="bob", node="n2"}', values: 9000x90}
-      - {series: 'collective_node_capacity_bytes{instance="bob", node="n2"}', values: 10000x90}
+      - {series: 'collective_node_free_bytes{instance="bob", node="n2"}', values: 90000x90}
+      - {series: 'collective_node_capacity_bytes{instance="bob", node="n2"}', values: 100000x90}
     alert_rule_test:
       - eval_time: 80m
         alertname: CollectiveDiskFull
         exp_alerts:
           - exp_labels: {instance: alice, node: n1, severity: warning}
             exp_annotations: {summary: "n1 is full, or will be within four days", remedy: Add storage or remove files}
+  # No news: one import, an outage of a minute on the first day, a friend's old backup. An outage of an hour is.
+  - interval: 1m
+    input_series:
+      - {series: 'collective_node_free_bytes{instance="alice", node="n1"}', values: 400x10 380x90}
+      - {series: 'collective_node_capacity_bytes{instance="alice", node="n1"}', values: 1000x100}
+      - {series: 'collective_node_free_bytes{instance="bob", node="n1"}', values: 900x10 600x90}
+      - {series: 'collective_node_capacity_bytes{instance="bob", node="n1"}', values: 1000x100}
+      - {series: 'collective_datastore_availability_ratio{instance="alice", datastore="/new"}', values: 0.75x100}
+      - {series: 'collective_datastore_watched_seconds{instance="alice", datastore="/new"}', values: 240x100}
+      - {series: 'collective_datastore_availability_ratio{instance="alice", datastore="/old"}', values: 0.75x100}
+      - {series: 'collective_datastore_watched_seconds{instance="alice", datastore="/old"}', values: 14400x100}
+      - {series: 'collective_backup_newest_timestamp_seconds{instance="alice", owner="bob"}', values: 0x100}
+      - {series: 'collective_backup_within_seconds{instance="alice", owner="bob"}', values: 1800x100}
+      - {series: 'collective_datastore_own{instance="alice", owner="bob"}', values: 0x100}
+    alert_rule_test:
+      - {eval_time: 90m, alertname: CollectiveDiskFull}
+      - {eval_time: 90m, alertname: CollectiveBackupOld}
+      - eval_time: 90m
+        alertname: CollectiveAvailabilityLow
+        exp_alerts:
+          - exp_labels: {instance: alice, datastore: /old, severity: warning}
+            exp_annotations:
+              summary: /old could not be read for 1h 0m 0s, more than 0.1 % of 30 days
+              remedy: collective datastore set --replicas makes one copy more

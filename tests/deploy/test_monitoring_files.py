@@ -23,6 +23,7 @@ DASHBOARD = TOP / "deploy" / "grafana" / "collective.json"
 PROMTOOL = shutil.which("promtool")
 needs_promtool = pytest.mark.skipif(PROMTOOL is None, reason="promtool is not installed (Debian's package prometheus)")
 REPORT: dict[str, Any] = {
+    "address": "coord@alice.media.collective",
     "health": "HEALTH_WARN",
     "findings": [{"kind": "member-down", "subject": 'b"o\nb', "severity": "warning"}],
     "certificates": {"coordinator": 1.0},

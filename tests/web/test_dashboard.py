@@ -166,6 +166,7 @@ async def test_it_costs_nothing_while_nobody_looks() -> None:
         ),
         ({"findings": [finding("error", "a", "b", "files-lost")]}, "bad", "Some files cannot be read whole."),
         ({"datastores": [store("/m", unreadable_now=None)], "available": None}, "quiet", "The state is not known yet."),
+        ({"pending": [{"changes": 1, "state": "waiting"}]}, "quiet", "Some changes are not in the library yet."),
         ({"datastores": []}, "good", "Everything is safe."),
         (
             {"object_store_errors": True},
@@ -233,6 +234,13 @@ def test_transfers_say_how_long() -> None:
     (transfer,) = make_view(report(), access(copies=[row]), told, NOW).transfers
     assert (transfer.state, transfer.share) == ("about 20\u00a0seconds left", 0.5)
     assert speeds.note([row | {"moved_bytes": 0}], 20.0) == {}
+
+
+def test_a_friends_full_disk_is_not_called_this_homes() -> None:
+    row = {"domain": "bob.media.collective", "size_bytes": 4000, "missing": 2, "missing_bytes": 3000}
+    refusal = {"member": row["domain"], "reason": "the storage of this home is full: nothing is free"}
+    (transfer,) = make_view(report(transfers=[refusal]), access(copies=[row]), {}, NOW).transfers
+    assert (transfer.state, transfer.facts[-1]) == ("waits", "its storage is full: nothing is free")
 
 
 def test_words() -> None:

@@ -25,6 +25,7 @@ from collective.web.server import is_own_name
 TOKEN = "the-token-of-the-link"
 STRANGE = 'a"b\\c\nd</script>'
 REPORT: dict[str, Any] = {
+    "address": "coord@alice.media.collective",
     "health": "HEALTH_WARN",
     "findings": [
         {"severity": "warning", "message": "", "mend": "", "kind": "member-down", "subject": "bob.media.collective"}

@@ -81,13 +81,19 @@ def read_problem(report: Mapping[str, Any], unreadable: str = "") -> str:
     return ""
 
 
+def waiting_changes(report: Mapping[str, Any]) -> str:
+    """How many changes only this home has, such as `3 changes`; "" for none."""
+    rows = report.get("pending", ())
+    words = format_unsent if any(row.get("state") == "unsent" for row in rows) else format_count
+    return words(changes, "change") if (changes := sum(row["changes"] for row in rows)) else ""
+
+
 def summary(report: Mapping[str, Any]) -> str:
     """Whether everything is safe, in words."""
     kinds = {finding.get("kind") for finding in report["findings"]}
     copies = "every file has its copies" if report["healthy"] else "some files lack copies"
-    if report["healthy"] and (waiting := sum(row["changes"] for row in report.get("pending", ()))):
-        words = format_unsent if any(row.get("state") == "unsent" for row in report["pending"]) else format_count
-        copies += f", apart from {words(waiting, 'change')} that only this home has"
+    if report["healthy"] and (waiting := waiting_changes(report)):
+        copies += f", apart from {waiting} that only this home has"
     if CHECKING in kinds:
         copies = "copies are being checked"
     match exit_code(report):

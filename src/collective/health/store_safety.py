@@ -213,6 +213,11 @@ def copies_under_way(
     return versions, size_bytes
 
 
+def as_said_of_member(refusal: str) -> str:
+    """A member's refusal of a copy, for people at another home."""
+    return _STORAGE_FULL.sub("its storage is full", refusal)
+
+
 def copy_findings(
     safety: StoreSafety, reasons: Mapping[str, str], homes: int, silent_members: Set[str], *, has_storage: bool = True
 ) -> Iterable[Finding]:
@@ -221,10 +226,7 @@ def copy_findings(
     store, path = safety.store, safety.path
     too_few = "no copy" if store.replicas == 1 else f"fewer than {store.replicas} copies"
     if safety.below_target:
-        mend = "; ".join(
-            f"{member}: {_STORAGE_FULL.sub('its storage is full', reason)}"
-            for member, reason in sorted(reasons.items())
-        )
+        mend = "; ".join(f"{member}: {as_said_of_member(reason)}" for member, reason in sorted(reasons.items()))
         if any(map(_STORAGE_FULL.match, reasons.values())):
             mend += "; ask for more storage there, invite another home, or remove files (`collective trash empty`)"
         if not mend and safety.files_by_copies.get(0, 0) >= safety.below_target:

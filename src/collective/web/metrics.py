@@ -227,6 +227,9 @@ def _stores(report: Report) -> Iterator[Metric]:
     yield _gauge(
         "datastore_availability_ratio", "Share of 30 days in which they could", labels, rows("availability_30_days")
     )
+    yield _gauge("datastore_watched_seconds", "How much of the 30 days was measured", labels, rows("watched_seconds"))
+    own = [((store["path"], store["owner"]), report["address"].endswith(f"@{store['owner']}")) for store in stores]
+    yield _gauge("datastore_own", "1 if this home owns it", labels, own)
     yield _gauge("datastore_files", "Files in the DataStore", labels, rows("files"))
     yield _gauge("datastore_size_bytes", "Their size, each counted once", labels, rows("size_bytes"))
     yield _gauge("datastore_replicas_wanted", "Copies asked for", labels, rows("replicas"))

@@ -1,17 +1,36 @@
-// Keeps the page up to date while it is visible at it: the home sends the sections that changed.
+// Keeps the page up to date while it is visible: the home sends the sections that changed.
 "use strict";
+
+const SILENT_MS = 20000; // the home sends something every five seconds
 
 const line = document.getElementById("line");
 let source = null;
 let lost = "";
+let watchdog = 0;
 
 function say(text, broken) {
   line.textContent = text;
   document.body.classList.toggle("stale", broken);
 }
 
+function sayLost() {
+  lost = lost || new Date().toLocaleTimeString([], { hour: "2-digit", minute: "2-digit" });
+  say(`No answer since ${lost}. What you see may be old.`, true);
+}
+
+// a home that lost its power or its line closes no connection
+function watch() {
+  clearTimeout(watchdog);
+  watchdog = setTimeout(() => {
+    sayLost();
+    disconnect();
+    connect();
+  }, SILENT_MS);
+}
+
 function connect() {
   if (source) return;
+  watch();
   source = new EventSource("dashboard/events");
   source.addEventListener("sections", (event) => {
     const sections = JSON.parse(event.data);
@@ -21,19 +40,16 @@ function connect() {
     }
     lost = "";
     say("live", false);
+    watch();
   });
   source.addEventListener("reload", () => location.reload());
   source.onerror = () => {
-    lost = lost || new Date().toLocaleTimeString([], { hour: "2-digit", minute: "2-digit" });
-    say(`No answer since ${lost}. What you see may be old.`, true);
-    if (source.readyState === EventSource.CLOSED) { // refused: the browser does not try again by itself
-      source = null;
-      setTimeout(connect, 10000);
-    }
+    sayLost(); // after a refusal the browser does not try again, but the watchdog does
   };
 }
 
 function disconnect() {
+  clearTimeout(watchdog);
   if (source) source.close();
   source = null;
 }

@@ -12,7 +12,8 @@ from unicodedata import combining
 
 from collective.core.printable import JOINERS, printable
 from collective.core.sizes import format_size, format_watched
-from collective.health.finding import read_problem
+from collective.health.finding import read_problem, waiting_changes
+from collective.health.store_safety import as_said_of_member
 from collective.web.sources import Report
 
 SHOWN_CHARACTERS = 160  # of a name or message; what is longer has its middle left out
@@ -162,10 +163,14 @@ def _answer(report: Report) -> tuple[str, str, str]:
             "All files can be read. Some copies are still missing.",
             f"{count(below, 'file')} with fewer copies than wanted.",
         )
+    if waiting := waiting_changes(report):
+        detail = f"Only this home has {waiting}. {WHAT_HELPS if findings else 'See: collective pending'}"
+        return "warn" if findings else "quiet", "Some changes are not in the library yet.", detail
     if findings:
         return "warn", "Your files are safe. Something needs attention.", WHAT_HELPS
     files = sum(store["files"] for store in stores)
-    held = f"All {count(files, 'file')} can be read, and every copy is in its place." if files else "No files yet."
+    all_files = f"All {count(files, 'file')}" if files > 1 else "The one file"
+    held = f"{all_files} can be read, and every copy is in its place." if files else "No files yet."
     if any(note["kind"] == "recovery" for note in report["notes"]):
         return "good", "Everything works, and all copies are there.", f"{held} One thing is left to prepare, see below."
     return "good", "Everything is safe.", held
@@ -235,12 +240,13 @@ def _transfers(report: Report, access: Mapping[str, Any], own: str, speeds: Mapp
         domain, left = row["domain"], row["missing_bytes"]
         name = "to this home" if domain == own else f"to {_member(domain)}"
         facts = [f"{count(row['missing'], 'file')}, {size(left)} to go"]
+        if reason := reasons.get(domain):
+            facts.append(plain(as_said_of_member(reason)))
         if speed := speeds.get(domain):
             state, tone = f"about {span(left / speed)} left", "good"
             facts.append(f"{size(speed)}/s")
-        elif reason := reasons.get(domain):
+        elif reason:
             state, tone = "waits", "warn"
-            facts.append(plain(reason))
         else:
             state, tone = "under way", "good"
         share = 1 - left / row["size_bytes"] if row["size_bytes"] else 0.0
