@@ -125,15 +125,16 @@ build_environment() {
     rm -rf "$venv"
     return 1
   }
-  rm -rf "$venv/installer" "$venv/pyfuse3.lock" "$target.old"
+  rm -rf "$venv/installer" "$venv/pyfuse3.lock"
   for script in "$venv"/bin/*; do # they name their interpreter by its path
     if [ ! -L "$script" ] && grep -sqIF "${venv##*/}" "$script"; then
       text=$(<"$script")
       printf '%s\n' "${text//"${venv##*/}"/"${target##*/}"}" >"$script" || return 1
     fi
   done
-  if [ -e "$target" ]; then mv "$target" "$target.old" || return 1; fi
-  mv "$venv" "$target" && rm -rf "$target.old"
+  if [ -e "$target" ]; then mv -T "$target" "$(mktemp -u "$target.old-XXXXXX")" || return 1; fi
+  mv -T "$venv" "$target" || return 1
+  rm -rf "$target".old-* || say "delete what is left of the old environment: sudo rm -rf $target.old-*"
 }
 
 make_environment() {

@@ -21,6 +21,7 @@ AWAY = [vars(finding) for finding in unregistered_findings(["node-02@alice.media
 def report(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> dict[str, Any]:
     """Of a running coordinator with which no node has registered."""
     made: dict[str, Any] = {"running": True, "nodes": [], "findings": [], "notes": []}
+    made["address"] = "coord@alice.media.collective"
     monkeypatch.setattr(storage, "current_folder", lambda: HomeFolder(tmp_path))
     monkeypatch.setattr(storage, "ask_report", lambda home: made)
     monkeypatch.setattr(storage, "call", lambda *arguments, **options: None)
@@ -60,13 +61,20 @@ def test_a_node_with_unreadable_chunks_alone_does_not_look_empty(report: dict[st
     assert "node drain" not in str(error)
 
 
+def test_broken_chunks_stay_while_their_use_is_unknown(report: dict[str, Any], monkeypatch: pytest.MonkeyPatch) -> None:
+    report["nodes"] = [{"address": "node-02@alice.media.collective", "answers": True, "chunks": 0, "quarantined": 1}]
+    unknown = control_pb2.RevokeMachineReply(unknown_reason="node-03 does not answer")
+    monkeypatch.setattr(storage, "revoke_machine", lambda home, request: unknown)
+    assert "node-03 does not answer" in str(CliRunner().invoke(storage.remove, ["node-02"]).exception)
+
+
 def test_a_name_like_a_nodes_is_one_in_any_case(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(enroll, "call", lambda *arguments, **options: admission_pb2.CreateInviteReply())
     assert '"type": "node"' in CliRunner().invoke(enroll.token_command, ["--as", "Node-02", "--json"]).output
 
 
 def test_a_node_is_found_by_its_name_in_any_case(report: dict[str, Any], monkeypatch: pytest.MonkeyPatch) -> None:
-    report["nodes"] = [{"address": "node-02@alice.media.collective", "answers": True, "chunks": 0}]
+    report["nodes"] = [{"address": "node-02@alice.media.collective", "answers": True, "chunks": 0, "quarantined": 0}]
     for module in (storage, enroll):
         monkeypatch.setattr(module, "revoke_machine", lambda home, request: control_pb2.RevokeMachineReply())
     for command in (storage.drain, storage.remove, enroll.revoke_command):

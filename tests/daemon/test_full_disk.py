@@ -115,6 +115,7 @@ async def test_an_idle_mount_writes_its_figures_for_long_delays_alone(
         reader=SimpleNamespace(statistics=ReadStatistics()),
         writer=None,
         media=None,
+        merged=None,
         watch=SimpleNamespace(report=lambda: holds.report(clock.monotonic())),
         pauses=SimpleNamespace(next=minutes_later),
     )

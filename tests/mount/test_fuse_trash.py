@@ -118,6 +118,13 @@ async def test_a_note_that_follows_its_file_is_stored_beside_it(need_fuse: None,
             os.rename(library / store / "book", trash / "files" / store)
             (trash / "info" / f"{store}.trashinfo").write_text("[Trash Info]")
             assert {f"{store}/files/{store}", f"{store}/info/{store}.trashinfo"} <= set(names_in_datastores(library))
+        (library / "media" / "orphan").touch()
+        os.rename(library / "media" / "orphan", trash / "files" / "orphan")
+        (trash / "info" / "media.trashinfo").unlink()
+        before = names_in_datastores(library)
+        (trash / "info" / "orphan.trashinfo").touch(exist_ok=False)
+        (trash / "info" / "media.trashinfo").write_text("Path=backups/media")
+        assert names_in_datastores(library) == before, "notes that come first may be about another DataStore's file"
 
     async with serving(tmp_path, "--uvloop"):
         await away(work)

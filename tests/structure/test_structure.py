@@ -54,11 +54,11 @@ def test_module_names_say_what_is_inside() -> None:
 
 def test_sql_and_fuse_stay_in_their_packages() -> None:
     """SQL in the catalogue and a bucket's index, pyfuse3 in the mount's adapter, gRPC and DNS in net, mDNS in one
-    module."""
+    module. `core/schema` reads one pragma, since importing the catalogue takes a command half a second."""
     for path in MODULES:
         package = path.relative_to(SOURCE).parts[0]
         imported = imports_of(path)
-        if package != "catalog" and path != SOURCE / "chunks" / "object_index.py":
+        if package != "catalog" and path not in (SOURCE / "chunks" / "object_index.py", SOURCE / "core" / "schema.py"):
             assert "sqlite3" not in imported, path
         if path.parent != SOURCE / "mount" / "kernel":
             assert "pyfuse3" not in imported, path

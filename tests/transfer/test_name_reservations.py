@@ -57,18 +57,20 @@ def test_a_name_is_reserved_for_one_operation() -> None:
 
 
 def test_a_dead_mounts_reservation_yields_to_its_own_home_alone() -> None:
-    """The mount may have journalled the operation, so other members still have to wait for it."""
+    """The mount may have journalled the operation, so other members and exclusive creates still have to wait for it."""
     names, closed = NameReservations(LeaseTable()), []
     lost, again, hers = creation("bob"), creation("bob"), creation("carol")
     assert names.reserve(STORE, lost.operation, 0.0, lambda: bool(closed))
 
-    def is_blocked(change: Staged) -> bool:
-        with names.committing(STORE, [change]) as reserved:
+    def is_blocked(change: Staged, *, exclusive: bool = False) -> bool:
+        with names.committing(STORE, [change], compare_and_set=exclusive) as reserved:
             return bool(reserved)
 
     assert is_blocked(again)
     closed.append(True)
     assert is_blocked(hers)
+    assert is_blocked(again, exclusive=True)
+    assert not names.reserve(STORE, again.operation, 1.0)
     assert not is_blocked(again)
 
 

@@ -117,24 +117,27 @@ async def fill(node: RunningNode, count: int) -> dict[bytes, Path]:
 
 
 @pytest.mark.parametrize("drained", ["node-01", "node-02"])
-@pytest.mark.parametrize("creates_elsewhere", [False, True])
+@pytest.mark.parametrize("probes", ["work", "the pool's go elsewhere", "the disk has no room for one"])
 async def test_nodes_that_see_one_folder_delete_nothing(
-    home: Home, tmp_path: Path, drained: str, creates_elsewhere: bool, monkeypatch: pytest.MonkeyPatch
+    home: Home, tmp_path: Path, drained: str, probes: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """node-02 stands on a pool that has node-01's disk, and that may put its own new files on another one."""
     files = await fill(home.first, 3)
     await fill(home.second, 3)
-    for name in ("chunks", "tmp"):
-        (home.second.folder / name).rename(tmp_path / name)
-        (home.second.folder / name).symlink_to(home.first.folder / name)
-    if creates_elsewhere:
-        probe = home.second.store.backend.probe
-        monkeypatch.setattr(home.second.store.backend, "probe", lambda leave, find: probe(b"", find))
+    home.second.folder.rename(tmp_path / "unused")
+    home.second.folder.symlink_to(home.first.folder)
+    monkeypatch.setattr(home.second.store.backend, "_opened", (home.first.folder / "collective-disk").stat())
+    if probes != "work":
+        monkeypatch.setattr(home.second.store.backend, "leave_probe", lambda name: True)
+    if probes == "the disk has no room for one":
+        monkeypatch.setattr(home.first.store.backend, "leave_probe", lambda name: False)
     await home.nodes.refresh()
     home.drain.begin(f"{drained}@{OWN}")
     await home.drain.tick(0.0)
     assert all(path.exists() for path in files.values())
-    assert "use the same folder" in home.nodes.draining[f"{drained}@{OWN}"].message
+    assert ("cannot show" if "no room" in probes else "use the same folder") in home.nodes.draining[
+        f"{drained}@{OWN}"
+    ].message
 
 
 async def test_a_long_round_frees_the_node_as_it_goes(home: Home) -> None:

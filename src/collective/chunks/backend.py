@@ -135,8 +135,11 @@ class Backend(Protocol):
         """Raises: Misconfigured where another disk, or another node's bucket, took the place of what was opened;
         Unreachable."""
 
-    def probe(self, leave: bytes, find: bytes) -> bool:
-        """Create the probe `leave`, if given and possible. Returns whether a node has created `find` in this place."""
+    def has_probe(self, name: bytes) -> bool:
+        """Whether a node has left that probe in this place."""
+
+    def leave_probe(self, name: bytes) -> bool:
+        """Leave a probe for other nodes that may use this place too; False if that is needed and not possible."""
 
     def changed_folders(self) -> Iterable[int]:
         """The folders where `load` may give other chunks than before. On a local disk the caller may stop early, and

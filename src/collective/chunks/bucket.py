@@ -338,9 +338,12 @@ class Bucket:
         """Always 0: an object that cannot be read stays in the index."""
         return 0
 
-    def probe(self, leave: bytes, find: bytes) -> bool:
-        """Always False: the claim on a bucket keeps other nodes out."""
+    def has_probe(self, name: bytes) -> bool:
         return False
+
+    def leave_probe(self, name: bytes) -> bool:
+        """None is needed: the claim on a bucket keeps other nodes out."""
+        return True
 
     def set_aside_count(self) -> int:
         """Excludes chunks that were stored again, since a bucket's quarantine is never emptied."""

@@ -1,6 +1,7 @@
 """The folder of one disk, beside its chunks: the marker, the lock, the feed heads, the quarantine.
 
     DIR/collective-disk          marker: this disk's random id; locked while the disk is open
+    DIR/.collective-probe-<hex>  an empty file by which two nodes find out that they use one folder
     DIR/chunks/ab/<id>-<size>    encrypted bytes, then a trailer {version byte, hash list}; <size> without the trailer
     DIR/tmp/                     files being written; emptied at open
     DIR/quarantine/              chunks that turned out broken, with reasons.jsonl
@@ -48,6 +49,7 @@ from collective.core.whole_files import sync_folder, text_or_empty
 
 BOOT_ID = Path("/proc/sys/kernel/random/boot_id")
 MARKER = "collective-disk"
+PROBE = ".collective-probe-"
 OPEN_FILES = 128  # descriptors kept open for reading; a film being played needs one or two
 SMALLEST_DISK_SHARE = 0.005  # of a pool; smaller changes of its size are those of ZFS, whose datasets share free space
 CREATE_ATTEMPTS = 32  # for a pool that chooses branches at random, and has one that is not mounted
@@ -91,7 +93,6 @@ class Disk:
         self._last_ctimes: dict[int, float] = {}  # at the last check, listed or not
         self._size_blocks = 0  # when the disks last changed
         self._refused_path = ""  # a file whose creation failed with ENOSPC
-        self._last_probe: Path | None = None
 
     @classmethod
     def open(cls, directory: Path, expected_marker: str | None) -> Disk:
@@ -134,6 +135,7 @@ class Disk:
         for left in self.temporary.glob("*"):
             if not left.is_dir():  # the indexer of a NAS makes folders everywhere
                 left.unlink()
+        self.leave_probe(b"")  # while there is room for it
         self._ctimes = {folder: self._ctime(folder) for folder in self._ctimes}  # the store lists them all next
         # A process killed between rename and folder sync leaves names that are here now and may be gone after a
         # power loss. From here on they are reported as stored, so they are made durable first.
@@ -265,15 +267,21 @@ class Disk:
                     what = f"had its file {MARKER} moved or replaced"
                 raise Misconfigured(f"the disk of {self.directory} {what}", "start the node again").local()
 
-    def probe(self, leave: bytes, find: bytes) -> bool:
-        """The lock on the marker does not pass through a pool, nor through some network file systems."""
-        with contextlib.suppress(OSError):  # a read-only disk deletes nothing, and the other node leaves a probe too
-            if leave:
-                earlier, self._last_probe = self._last_probe, self.temporary / f"probe-{leave.hex()}"
-                self._last_probe.touch(0o600)
-                if earlier is not None:
-                    earlier.unlink()
-        return bool(find) and os.path.exists(self.temporary / f"probe-{find.hex()}")
+    def has_probe(self, name: bytes) -> bool:
+        return exists(self.directory / f"{PROBE}{name.hex()}")
+
+    def leave_probe(self, name: bytes) -> bool:
+        """The lock on the marker does not pass through a pool, nor through some network file systems. The last probe
+        is renamed, which a full disk allows."""
+        probe = self.directory / f"{PROBE}{name.hex()}"
+        try:
+            if last := next(self.directory.glob(f"{PROBE}*"), None):
+                last.rename(probe)
+            else:
+                probe.touch(0o600)
+        except OSError as error:
+            return error.errno == errno.EROFS  # then nothing is deleted here either
+        return True
 
     def fault_of(self, id_: bytes, *, trust_fresh: bool) -> str:
         """Always "": the scrubber checks a disk's chunks."""

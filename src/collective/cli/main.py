@@ -116,7 +116,7 @@ def main(arguments: Sequence[str] | None = None) -> None:
         if isinstance(error, CollectiveError):
             from collective.cli.arguments import note_older_coordinator
 
-            with _context_of(words), suppress(CollectiveError):  # the error may be that there is no home
+            with _context_of(words), suppress(CollectiveError, OSError):  # the error may be that there is no home
                 note_older_coordinator("may be the cause")
         if any(word.partition("=")[0] == "--home" for word in words):
             from collective.cli.arguments import note_other_home

@@ -103,6 +103,11 @@ def remove(name: str) -> None:
                 f"{name} has the only remains of {format_count(found.contents_lost, 'damaged file')}",
                 f"{SAVE_REMAINS}; then: collective enroll revoke {name}",
             )
+        if found.unknown_reason and node["quarantined"]:
+            raise Refused(
+                f"{name} has broken chunks, and it is not known whether files need them: {found.unknown_reason}",
+                f"try again when that is over; or give them up: collective enroll revoke {name}",
+            )
         note(*found.notes)
     revoke_machine(home, control_pb2.RevokeMachineRequest(name=name, reason="removed", only_if_empty=True))
     print_result({"name": name, "removed": True}, [f"{name} is removed. Stop it on its machine."])

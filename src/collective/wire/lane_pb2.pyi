@@ -958,7 +958,7 @@ class HasRequest(_message.Message):
     """this member's programs only: a chunk counts once the node has checked it"""
     leave_probe: _builtins.bytes
     """Own coordinator only; random. They show whether two nodes use one folder, as through a pool.
-    the node creates a file of that name
+    the node gives a file that name, after the search
     """
     find_probe: _builtins.bytes
     """the node looks for such a file"""
@@ -994,7 +994,9 @@ class HasReply(_message.Message):
     SENT_FIELD_NUMBER: _builtins.int
     SENT_BY_OTHERS_FIELD_NUMBER: _builtins.int
     FOUND_PROBE_FIELD_NUMBER: _builtins.int
+    LEFT_PROBE_FIELD_NUMBER: _builtins.int
     found_probe: _builtins.bool
+    left_probe: _builtins.bool
     @_builtins.property
     def present(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bool]: ...
     @_builtins.property
@@ -1012,10 +1014,11 @@ class HasReply(_message.Message):
         sent: _abc.Iterable[_builtins.bool] | None = ...,
         sent_by_others: _abc.Iterable[_builtins.bool] | None = ...,
         found_probe: _builtins.bool = ...,
+        left_probe: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["found_probe", b"found_probe", "present", b"present", "sent", b"sent", "sent_by_others", b"sent_by_others"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["found_probe", b"found_probe", "left_probe", b"left_probe", "present", b"present", "sent", b"sent", "sent_by_others", b"sent_by_others"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

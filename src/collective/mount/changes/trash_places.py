@@ -94,10 +94,11 @@ class TrashPlaces:
                 return parent_ino  # nothing can be written to: refused as every folder that only leads to DataStores
             real = await self._real_folder(parent_ino, place)
         note = folder.sibling(INFO), name + NOTE_SUFFIX
-        if folder.part == FILES and note in self._trash.drafts and real >> NUMBER_BITS == beside >> NUMBER_BITS:
-            await self._store(note, real, self._note_for(beside, old_name) if old_name else b"")
-        elif folder.part == FILES and old_name and note not in self._trash.drafts:
-            self._notes_due[note] = self._wall_ns() + LATE_NOTE_SECONDS * 10**9
+        if folder.part == FILES and real >> NUMBER_BITS == beside >> NUMBER_BITS:
+            if note in self._trash.drafts:
+                await self._store(note, real, self._note_for(beside, old_name) if old_name else b"")
+            elif old_name:
+                self._notes_due[note] = self._wall_ns() + LATE_NOTE_SECONDS * 10**9
         return real
 
     def _is_append_only(self, ino: int) -> bool:
@@ -116,15 +117,20 @@ class TrashPlaces:
         return ino
 
     def _folder_of_note(self, parent_ino: int, name: bytes) -> int:
-        """The real folder of the stored note that has this name, or that a file of this temporary name will replace;
-        else of the file that has just come without that note; else 0."""
-        folder, stem = trash_folder(parent_ino), name.rpartition(NOTE_SUFFIX)[0]
-        if folder.part == INFO:
+        """The real folder of the stored note that has this name, or that a file of this temporary name will replace; 0
+        without one."""
+        if trash_folder(parent_ino).part == INFO:
             with suppress(NotFound):
-                return self._trash.folder_with(parent_ino, stem + NOTE_SUFFIX)
-            if self._wall_ns() < self._notes_due.get((parent_ino, stem + NOTE_SUFFIX), 0):
-                with suppress(NotFound):
-                    return self._trash.folder_with(folder.sibling(FILES), stem)
+                return self._trash.folder_with(parent_ino, name.rpartition(NOTE_SUFFIX)[0] + NOTE_SUFFIX)
+        return 0
+
+    def take_late_note(self, parent_ino: int, name: bytes, *, exclusive: bool) -> int:
+        """For a new name: the real folder of the file that has just come without this note, else 0. A program that
+        writes its note first creates it exclusively, and may mean a file of another DataStore."""
+        due = self._notes_due.pop((parent_ino, name), 0)
+        if not exclusive and self._wall_ns() < due:
+            with suppress(NotFound):
+                return self._trash.folder_with(trash_folder(parent_ino).sibling(FILES), name.removesuffix(NOTE_SUFFIX))
         return 0
 
     # ------------------------------------------------------------------ drafts

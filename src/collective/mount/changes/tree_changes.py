@@ -87,9 +87,10 @@ class TreeChanges:
         if len(new.symlink_target) > MAXIMUM_TARGET_BYTES:
             raise OSError(errno.ENAMETOOLONG, "a link's target has 4095 bytes at most")
         if is_trash(parent_ino):
-            if self._places.begins_as_draft(parent_ino, name, new.mode, exclusive=exclusive):
+            beside = self._places.take_late_note(parent_ino, name, exclusive=exclusive)
+            if not beside and self._places.begins_as_draft(parent_ino, name, new.mode, exclusive=exclusive):
                 return await self._places.make_draft((parent_ino, name), new)
-            parent_ino = await self._places.for_new(parent_ino, name)
+            parent_ino = await self._places.for_new(parent_ino, name, beside)
         parent = self._directory(parent_ino)
         store = self._view.writable_store(parent, of_names=True)
         number = await self._numbers.take(store)

@@ -12,7 +12,7 @@ from typing import TypeVar
 from google.protobuf.message import Message
 
 from collective.chunks.index import CHUNK_ROW
-from collective.core.errors import Unreachable
+from collective.core.errors import Misconfigured, Unreachable
 from collective.core.layout import ENCRYPTED_SEGMENT_BYTES
 from collective.net.calls import CHUNKS, DELETE, HAS, PRESENT, PUSH, READ, DataMethod
 from collective.net.data.connection import DataConnection
@@ -56,12 +56,18 @@ class NodeCalls:
 
     async def share_folder(self, one: NodeRecord, other: NodeRecord) -> bool:
         """Whether either node sees a file that the other creates. Both ways: a pool sees what its disks get, but may
-        put a file of its own on any of them. Raises: Unreachable."""
+        put a file of its own on any of them. Raises: Unreachable, Misconfigured (it cannot be known)."""
         first, second = os.urandom(PROBE_BYTES), os.urandom(PROBE_BYTES)
         for node, leave, find in (one, first, b""), (other, second, first), (one, b"", second):
             request = lane_pb2.HasRequest(leave_probe=leave, find_probe=find)
-            if (await self.call(node, HAS, request, DISK_TIMEOUT_SECONDS)).found_probe:
+            reply = await self.call(node, HAS, request, DISK_TIMEOUT_SECONDS)
+            if reply.found_probe:
                 return True
+            if leave and not reply.left_probe:
+                raise Misconfigured(
+                    f"{node.address.local_part} cannot show that it uses a folder of its own, so nothing is deleted",
+                    "update it if it runs an earlier release; else make room for one empty file on its disk",
+                )
         return False
 
     async def push(self, node: NodeRecord, request: lane_pb2.PushRequest) -> lane_pb2.PushReply:

@@ -290,12 +290,15 @@ class NodeService:
         reply = lane_pb2.HasReply(present=present)
         if (request.leave_probe or request.find_probe) and not request.handle:
             self._refuse_if_hung()
-            probe = self.store.watch.timed()(self.store.backend.probe)
-            reply.found_probe = await asyncio.to_thread(probe, request.leave_probe, request.find_probe)
+            await asyncio.to_thread(self.store.watch.timed()(self._probe), request, reply)
         if request.sender:
             reply.sent.extend(member in sent for sent in senders)
             reply.sent_by_others.extend(bool(sent) and member not in sent for sent in senders)
         return reply
+
+    def _probe(self, request: lane_pb2.HasRequest, reply: lane_pb2.HasReply) -> None:
+        reply.found_probe = bool(request.find_probe) and self.store.backend.has_probe(request.find_probe)
+        reply.left_probe = bool(request.leave_probe) and self.store.backend.leave_probe(request.leave_probe)
 
     async def _check(self, caller: DataCaller, ids: Iterable[bytes], *, trust_fresh: bool = False) -> None:
         """Set aside what is broken or gone, before a program of this member relies on it and drops its own bytes."""

@@ -381,7 +381,7 @@ class CommitService:
                     reserved=reserved,
                 )
 
-        with self.reservations.committing(store_id, operations) as reserved:
+        with self.reservations.committing(store_id, operations, compare_and_set=first.compare_and_set) as reserved:
             outcomes, position = await self.catalog.write(commit)
         is_committed = (one.outcome in (submit_pb2.APPLIED, submit_pb2.CONFLICT) for one in outcomes)
         self.reservations.note_removals(store_id, compress(operations, is_committed), self.catalog.clock.monotonic())

@@ -9,7 +9,8 @@ Until then nothing else is put under that name (`committing`), and no mount gets
 (`LeaseTable.begin`), under which it could make the name from memory.
 
 A mount that dies between reserving and journalling never sends its operation. Once its connection is closed, a
-reservation therefore yields to the same member's next operation on that name.
+reservation therefore yields to the same member's next queued operation on that name. Never to an exclusive one: the
+mount may be alive, and two programs would both have made the name.
 """
 
 from __future__ import annotations
@@ -93,7 +94,7 @@ class NameReservations:
         self._leases.begin((reservation.directory,))
         return True
 
-    def end_orphaned(self, store_id: bytes, operation: feed_pb2.TreeOperation) -> None:
+    def _end_orphaned(self, store_id: bytes, operation: feed_pb2.TreeOperation) -> None:
         """End a reservation of the operation's new name that its writer has orphaned for another operation."""
         holder = self._holders.get((store_id, new_name(operation) or (0, b"")))
         if holder is None or holder[0] != operation.id.writer or holder[1] == operation.id.random:
@@ -148,11 +149,13 @@ class NameReservations:
         return (writer, *directory) in self._made
 
     @contextmanager
-    def committing(self, store_id: bytes, operations: Sequence[submit_pb2.StagedOperation]) -> Iterator[ReservedNames]:
+    def committing(
+        self, store_id: bytes, operations: Sequence[submit_pb2.StagedOperation], *, compare_and_set: bool = False
+    ) -> Iterator[ReservedNames]:
         """Wraps one commit, and yields the reservations on the names that its operations create. During the block these
         names cannot be newly reserved; if it succeeds, the operations' own reservations end."""
-        for change in operations if self._reservations else ():
-            self.end_orphaned(store_id, change.operation)
+        for change in operations if self._reservations and not compare_and_set else ():
+            self._end_orphaned(store_id, change.operation)
         places = {place for change in operations if (place := new_name(change.operation)) is not None}
         names = {(store_id, place) for place in places}
         self._committing |= names

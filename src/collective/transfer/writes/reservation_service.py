@@ -55,7 +55,6 @@ class ReservationService:
         view = CommitView(reader, check_readable(store, reader.own_domain))
         if not self._is_allowed(member, view, request):
             return submit_pb2.ReserveNameReply()
-        reservations.end_orphaned(store_id, operation)
         if reservations.is_taken(store_id, operation):
             return submit_pb2.ReserveNameReply(taken=True)
         now = self._clock.monotonic()
