@@ -53,13 +53,14 @@ async def test_a_disk_is_open_once(tmp_path: Path) -> None:
 
 async def test_unfinished_writes_are_cleared_and_foreign_files_are_left_and_not_counted(tmp_path: Path) -> None:
     await ChunkStore.open(tmp_path, capacity_bytes=1).close()
-    (tmp_path / "tmp" / "left-by-a-kill").write_bytes(b"x" * 1000)
+    (tmp_path / "tmp" / f"{'ab' * 32}-0123abcd").write_bytes(b"x" * 1000)
+    (users_file := tmp_path / "tmp" / "letter.txt").touch()
     id_ = "ab" + "00" * 31
     names = ["notes.txt", f"{id_}-0", f"{id_}-99999999", f"{id_.upper()}-5", f"{id_}-05", f"{id_}-²", f"cd{id_[2:]}-5"]
     for name in [*names, f"{id_}-5"]:
         (tmp_path / "chunks" / "ab" / name).touch()
     store = ChunkStore.open(tmp_path, capacity_bytes=1)
-    assert list((tmp_path / "tmp").iterdir()) == []
+    assert list((tmp_path / "tmp").iterdir()) == [users_file]
     assert store.status().chunk_count == 1
     assert store.size_of(bytes.fromhex(id_)) == 5
     assert all((tmp_path / "chunks" / "ab" / name).exists() for name in names)

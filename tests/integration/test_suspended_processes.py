@@ -12,8 +12,8 @@ from pathlib import Path
 import pytest
 from support.homes import Federation, wait_for
 
+from collective.core.mount_table import find_mount
 from collective.core.processes import is_suspended
-from collective.mount import find_mount
 
 pytestmark = [
     pytest.mark.long,

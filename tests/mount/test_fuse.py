@@ -31,9 +31,10 @@ from support import fork_server
 from collective.core.backoff import Backoff
 from collective.core.disk_errors import disk_error
 from collective.core.errors import Conflict, Corrupt, Misconfigured, Refused, Unreachable, error_named, kind_name
+from collective.core.mount_table import find_mount
 from collective.core.sizes import KIB, MIB
 from collective.mount.files import listings
-from collective.mount.kernel.mount_point import clean_stale, find_mount, unmount
+from collective.mount.kernel.mount_point import clean_stale, unmount
 from collective.mount.kernel.session import run_mount
 from collective.mount.library_interface import Library, Sources
 from collective.mount.settings import MountSettings

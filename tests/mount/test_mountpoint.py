@@ -15,6 +15,7 @@ from click.testing import CliRunner
 
 from collective.cli.mounts import umount
 from collective.core.errors import Conflict, Misconfigured, NotFound, Unreachable
+from collective.core.mount_table import MountEntry, find_mount, real_directory
 from collective.daemon.home_folder import HomeFolder
 from collective.daemon.mount.mounting import _plain_lines
 from collective.daemon.mount.mounting import unmount as unmount_library
@@ -23,10 +24,8 @@ from collective.mount.kernel import mount_point as subject
 from collective.mount.kernel.mount_point import (
     Mountpoint,
     check_cache_folder,
-    find_mount,
     mark_unmounted,
     raise_read_ahead,
-    real_directory,
     unmount,
 )
 
@@ -138,7 +137,7 @@ def test_a_mountpoint_in_the_library(tmp_path: Path, monkeypatch: pytest.MonkeyP
         f"1 1 0:1 / / rw - ext4 /dev/sda1 rw\n2 1 0:2 / {tmp_path}/lib rw - fuse.collective collective rw\n"
         f"3 2 0:3 / {tmp_path}/lib/disk rw - ext4 /dev/sdb1 rw\n"
     )
-    monkeypatch.setattr(subject, "MOUNT_TABLE", table)
+    monkeypatch.setattr("collective.core.mount_table.MOUNT_TABLE", table)
     with pytest.raises(Misconfigured, match="lies in the library"):
         Mountpoint(tmp_path / "lib" / "media" / "again")
     assert not (tmp_path / "lib").exists()
@@ -245,7 +244,7 @@ def test_a_busy_mount_is_recognised_in_any_language(tmp_path: Path, monkeypatch:
         (tmp_path / name).chmod(0o755)
     monkeypatch.setenv("PATH", str(tmp_path))
     monkeypatch.setenv("LC_ALL", "de_DE.UTF-8")
-    monkeypatch.setattr(subject, "find_mount", lambda path: subject.MountEntry(path, "0:1", subject.MOUNT_KIND, ""))
+    monkeypatch.setattr(subject, "find_mount", lambda path: MountEntry(path, "0:1", subject.MOUNT_KIND, ""))
     with pytest.raises(Conflict, match="is in use"):
         unmount(tmp_path)
 

@@ -3,7 +3,7 @@
     DIR/collective-disk          marker: this disk's random id; locked while the disk is open
     DIR/.collective-probe-<hex>  an empty file by which two nodes find out that they use one folder
     DIR/chunks/ab/<id>-<size>    encrypted bytes, then a trailer {version byte, hash list}; <size> without the trailer
-    DIR/tmp/                     files being written; emptied at open
+    DIR/tmp/                     files being written; they are deleted at open
     DIR/quarantine/              chunks that turned out broken, with reasons.jsonl
     DIR/heads/<feed id>          signed feed heads kept for the coordinator
 
@@ -55,6 +55,7 @@ SMALLEST_DISK_SHARE = 0.005  # of a pool; smaller changes of its size are those 
 CREATE_ATTEMPTS = 32  # for a pool that chooses branches at random, and has one that is not mounted
 _SUBFOLDERS = ("chunks", *(f"chunks/{number:02x}" for number in range(FOLDERS)), "tmp", "quarantine", "heads")
 _TEMPORARY = re.compile(r"[0-9a-f]{64}-[0-9a-f]{8}\.[0-9a-f]{8}\.tmp")
+_OF_CHUNK = re.compile(r"(deleted-)?[0-9a-f]{64}-")  # temporary files of all releases
 _NEW_FILE = os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC
 
 
@@ -133,7 +134,7 @@ class Disk:
             if self.is_local or error.errno != errno.ENOSPC:  # a full pool is still read
                 raise
         for left in self.temporary.glob("*"):
-            if not left.is_dir():  # the indexer of a NAS makes folders everywhere
+            if _OF_CHUNK.match(left.name) and not left.is_dir():  # the user may have had a tmp/ here
                 left.unlink()
         self.leave_probe(b"")  # while there is room for it
         self._ctimes = {folder: self._ctime(folder) for folder in self._ctimes}  # the store lists them all next
@@ -271,17 +272,10 @@ class Disk:
         return exists(self.directory / f"{PROBE}{name.hex()}")
 
     def leave_probe(self, name: bytes) -> bool:
-        """The lock on the marker does not pass through a pool, nor through some network file systems. The last probe
-        is renamed, which a full disk allows."""
-        probe = self.directory / f"{PROBE}{name.hex()}"
-        try:
-            if last := next(self.directory.glob(f"{PROBE}*"), None):
-                last.rename(probe)
-            else:
-                probe.touch(0o600)
-        except OSError as error:
-            return error.errno == errno.EROFS  # then nothing is deleted here either
-        return True
+        """The lock on the marker does not pass through a pool, nor through some network file systems. Each branch gets
+        one: two pools may share only some."""
+        on_branches = [branch.folder for branch in self._branches if os.path.isdir(branch.folder / "chunks")]
+        return all(_leave_probe(place, name) for place in on_branches or [self.directory])
 
     def fault_of(self, id_: bytes, *, trust_fresh: bool) -> str:
         """Always "": the scrubber checks a disk's chunks."""
@@ -435,6 +429,19 @@ def whole_disk_error(error: OSError, what: str) -> CollectiveError:
     steps = {errno.EIO: "then unmount it and mount it again", errno.EROFS: "stop the node to unmount it"}
     step = steps.get(error.errno or 0)
     return Misconfigured(found.message, f"{found.hint}; {step}").local() if step else found
+
+
+def _leave_probe(place: Path, name: bytes) -> bool:
+    """The last probe is renamed, which a full disk allows."""
+    probe = place / f"{PROBE}{name.hex()}"
+    try:
+        if last := next(place.glob(f"{PROBE}*"), None):
+            last.rename(probe)
+        else:
+            probe.touch(0o600)
+    except OSError as error:
+        return error.errno == errno.EROFS  # then nothing is deleted there either
+    return True
 
 
 def _make_on_all_branches(folder: Path) -> None:

@@ -10,8 +10,8 @@ from shlex import quote
 
 from collective.cli.arguments import current_home, shown_name
 from collective.core.errors import CollectiveError
+from collective.core.mount_table import library_around, real_directory
 from collective.daemon.runtime import SystemClock
-from collective.mount import library_around, real_directory
 
 
 def hint_for_mounted(paths: Iterable[str]) -> str:

@@ -11,10 +11,11 @@ import click
 from collective.cli.arguments import NamedPath, current_folder, current_home, typed_options, unsent_lines
 from collective.cli.calls import place_of
 from collective.cli.printing import say, say_lines
+from collective.core.mount_table import real_directory
 from collective.core.sizes import parse_size
 from collective.daemon.mount.mounting import mount_in_background, unmount
 from collective.daemon.runtime import SystemClock, die_with_parent, logging_failure, run
-from collective.mount import MountSettings, real_directory
+from collective.mount import MountSettings
 from collective.mount.journal.directory import check_journal_disk, unreadable_notes
 
 MEMORY_CACHE, DISK_CACHE = "128MiB", "50GiB"

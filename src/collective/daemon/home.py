@@ -6,6 +6,7 @@ import contextlib
 import errno
 import json
 import os
+import re
 import shutil
 import stat
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
@@ -44,6 +45,11 @@ if TYPE_CHECKING:
     from collective.admission import HomeKeys
     from collective.daemon.config import CoordinatorConfig
     from collective.daemon.config_notify import MediaServerConfig
+
+# in `unfinished` and in `heads`
+_OWN_NAMES = re.compile(
+    r"\.?(identity|heads|catalog\.db|config\.json|additions|[0-9a-f]{64}|here|place|recovered|contacts)\b"
+)
 
 
 @dataclass(frozen=True)
@@ -127,6 +133,7 @@ class Home(HomeFolder):
         ensure_private_directory(self.path)
         with self.locked():
             self.check_unused(recovering=recovering)
+            self._refuse_users_folders()
             unfinished = Home(self.unfinished)
             if unfinished.is_made:
                 self._roll_back()  # if it fails, its list stays for the next attempt
@@ -145,6 +152,15 @@ class Home(HomeFolder):
                     raise disk_error(error, f"the home {self.path} cannot be made") from error
                 raise
             self._move_into_place(unfinished)
+
+    def _refuse_users_folders(self) -> None:
+        """Raises: Misconfigured if a folder that a new home replaces has files, and none of them is a home's."""
+        for folder in (self.unfinished, self.heads):
+            names = [path.name for path in list_folder(folder)]
+            if names and not any(map(_OWN_NAMES.match, names)):
+                raise Misconfigured(
+                    f"{folder} has files that a new home would delete", "name an empty folder with --home"
+                )
 
     def _note_additions(self) -> None:
         """List the files that `_move_into_place` adds to this folder, with their times of modification."""

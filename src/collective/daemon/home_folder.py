@@ -21,6 +21,7 @@ from collective.core.disk_threads import unless_hung
 from collective.core.errors import Conflict, Misconfigured
 from collective.core.file_locks import is_locked, try_lock
 from collective.core.file_lookup import exists
+from collective.core.mount_table import MOUNT_TABLE, find_mount, read_mount_table
 from collective.core.processes import continue_line, is_suspended, process_start
 from collective.core.schema import has_older_schema
 from collective.core.unix_sockets import socket_address
@@ -31,6 +32,7 @@ ADDITIONS = "additions.json"  # in `unfinished`: the files to delete if its move
 LAST_FILE = "coord.crt"  # a folder is a home when its identity has this
 SERVICE_COMMANDS = ("sudo systemctl ", "systemctl ")
 OLDER_COORDINATOR = "the coordinator from before the upgrade still runs"
+VIEW_KINDS = ("fuse", "nfs", "cifs", "smb", "9p")  # file systems that may show a folder of this machine
 LOCK_WAIT_SECONDS = 5.0  # a command holds the lock for well under a second
 LOCK_POLL_SECONDS = 0.05
 BUCKET_HINT = (
@@ -236,6 +238,30 @@ class HomeFolder:
                     "leave `collective federation join` running; if it has ended, type the same line again",
                 )
             raise Misconfigured(f"there is no home at {self.path}", hint)
+        self._check_no_other_path()
+
+    def note_coordinator(self) -> None:
+        """Record in the lock file that this process runs the home, and by which path."""
+        with contextlib.suppress(OSError):  # a full disk
+            holder = [os.getpid(), process_start(os.getpid()), self.path.stat().st_dev, str(self.path)]
+            (self.path / "lock").write_text(json.dumps(holder))
+
+    def _check_no_other_path(self) -> None:
+        """Raises: Misconfigured if the coordinator runs, and only one of us sees the home through a pool or a share.
+        Locks and sockets do not pass through those: SQLite would delete the write-ahead log that is in use."""
+        try:
+            pid, started, device, path = json.loads((self.path / "lock").read_bytes())
+            if device == self.path.stat().st_dev or process_start(pid) != started:
+                return
+        except (OSError, ValueError, TypeError):
+            return
+        devices = device, self.path.stat().st_dev
+        kinds = {one.kind for one in read_mount_table(MOUNT_TABLE) if one.device_number in devices}
+        if any(kind.startswith(VIEW_KINDS) for kind in kinds):  # else this is a copy
+            raise Misconfigured(
+                f"{self.path} is another path to the running home {path}, or a copy of it",
+                f"name it as its coordinator does: --home {shlex.quote(path)}; for a copy, stop that coordinator first",
+            )
 
     @contextlib.contextmanager
     def locked(self, wait_seconds: float = LOCK_WAIT_SECONDS) -> Iterator[None]:
@@ -338,6 +364,4 @@ class HomeFolder:
 
 
 def _is_mounted(directory: str) -> bool:
-    from collective.mount import find_mount  # loaded only where a mount has ended or is suspended
-
     return find_mount(Path(directory)) is not None

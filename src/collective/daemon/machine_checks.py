@@ -18,13 +18,14 @@ from collective.catalog.state.integrity import check_database
 from collective.core.disk_errors import HUNG_HINT, INODES_HINT, lacks_inodes
 from collective.core.disk_threads import unless_hung
 from collective.core.errors import CollectiveError
+from collective.core.mount_table import find_mount
 from collective.core.pools import available_bytes, branches_of
 from collective.core.sizes import format_size
 from collective.daemon.home import Home
 from collective.daemon.home_folder import bucket_of
 from collective.identity import load_certificate
 from collective.identity.keys import CURRENT_ROOT, FIRST_ROOT
-from collective.mount.kernel.mount_point import BACKING_DEVICES, check_fuse, find_mount
+from collective.mount.kernel.mount_point import BACKING_DEVICES, check_fuse
 
 CLOCK_UNSYNCHRONISED = 5  # TIME_ERROR of adjtimex(2)
 TIMEX_BYTES = 256  # more than struct timex has anywhere

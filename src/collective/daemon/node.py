@@ -21,7 +21,9 @@ from collective.core.disk_threads import SPIN_UP_SECONDS, ElasticPool
 from collective.core.errors import CollectiveError, Misconfigured
 from collective.core.file_lookup import exists
 from collective.core.full_seconds import sleep_about
+from collective.core.mount_table import library_around, real_directory
 from collective.core.observe import Observer
+from collective.core.pools import paths_on_branches
 from collective.core.whole_files import replace_file, text_or_empty
 from collective.daemon.certificates import stay_renewed
 from collective.daemon.event_loop_monitor import LoopWatch
@@ -262,7 +264,13 @@ async def _open_disk(home: HomeFolder, settings: NodeSettings, ca_key_hash: byte
     remembered = home.path / f"{settings.name}.disk"
     expected = remembered.read_text(errors="replace").strip() if exists(remembered) else None
     reserve = reserve_bytes(settings.storage_bytes, await asyncio.to_thread(disk_size_bytes, folder))
-    if expected is None:
+    if around := await asyncio.to_thread(lambda: library_around(real_directory(folder))):
+        raise Misconfigured(
+            f"{folder} lies in the library at {around.mountpoint}, which would store its own chunks without end",
+            "give --storage-path a folder on a disk",
+        )
+    branches = await asyncio.to_thread(paths_on_branches, folder)
+    if expected is None or len(branches) > 1:  # a pool's marker is that of one branch
         await asyncio.to_thread(refuse_other_owner, folder, ca_key_hash)
     try:
         store = await asyncio.to_thread(

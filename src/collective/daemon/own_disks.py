@@ -16,6 +16,7 @@ from collective.core.disk_errors import disk_error
 from collective.core.disk_threads import DiskThreads, unless_hung
 from collective.core.errors import Misconfigured
 from collective.core.file_lookup import exists
+from collective.core.pools import paths_on_branches
 from collective.core.whole_files import replace_file, text_or_empty
 from collective.daemon.home_folder import HomeFolder
 from collective.wire import control_pb2
@@ -43,12 +44,13 @@ def note_owner(folder: Path, ca_key_hash: bytes) -> None:
 
 def refuse_other_owner(folder: Path, ca_key_hash: bytes) -> None:
     """Raises: Misconfigured if the disk belongs to another home: this one would delete its chunks as unknown."""
-    if _owner(folder) not in ("", ca_key_hash.hex()):
-        raise Misconfigured(
-            f"{folder} has the chunks of another home, which this one would delete after a week",
-            "give each home a folder of its own with --storage-path; if this home takes the place of the other, "
-            f"or that one is gone for good: rm {shlex.quote(str(folder / OWNER))}",
-        )
+    for place in (folder, *paths_on_branches(folder)):  # a pool shows only its first branch's note
+        if _owner(place) not in ("", ca_key_hash.hex()):
+            raise Misconfigured(
+                f"{place} has the chunks of another home, which this one would delete after a week",
+                "give each home a folder of its own with --storage-path; if this home takes the place of the other, "
+                f"or that one is gone for good: rm {shlex.quote(str(place / OWNER))}",
+            )
 
 
 def refuse_damaged_marker(note: Path, folder: Path) -> None:

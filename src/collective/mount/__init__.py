@@ -14,24 +14,13 @@ Only modules in `kernel` import pyfuse3. Bytes come through `Sources`, names
 through `Names`. The adapter stays out of this package's API: `from collective.mount.kernel.session import run_mount`.
 """
 
-from collective.mount.kernel.mount_point import (
-    check_cache_folder,
-    clean_stale,
-    find_mount,
-    library_around,
-    mark_unmounted,
-    real_directory,
-    unmount,
-)
+from collective.mount.kernel.mount_point import check_cache_folder, clean_stale, mark_unmounted, unmount
 from collective.mount.settings import MountSettings
 
 __all__ = [
     "MountSettings",
     "check_cache_folder",
     "clean_stale",
-    "find_mount",
-    "library_around",
     "mark_unmounted",
-    "real_directory",
     "unmount",
 ]

@@ -13,7 +13,7 @@ from pathlib import Path
 
 from collective.cli.demo.homes import DemoHome, end_group, start_logged
 from collective.core.errors import CollectiveError
-from collective.mount import find_mount, real_directory
+from collective.core.mount_table import find_mount, real_directory
 
 CACHE_SIZE = "64MiB"  # far less than a film: what is read was fetched
 READ_BYTES = 1 << 20

@@ -19,11 +19,11 @@ from pathlib import Path
 from collective.chunks.disk import MARKER
 from collective.core.errors import Conflict, Misconfigured, NotFound, Refused
 from collective.core.layout import INLINE_LIMIT_BYTES
+from collective.core.mount_table import MOUNT_TABLE, read_mount_table
 from collective.core.timestamps import storable_ns
 from collective.daemon.commands.many_files import Failures, LeftOut
 from collective.daemon.home_folder import HomeFolder
 from collective.daemon.own_disks import own_disks
-from collective.mount.kernel.mount_point import MOUNT_TABLE, read_mount_table
 from collective.wire import control_pb2
 
 LIBRARY = "collective"  # what mounts of the library are called
@@ -31,6 +31,7 @@ LIBRARY = "collective"  # what mounts of the library are called
 LOCAL_KINDS = frozenset({"btrfs", "bcachefs", "zfs", "tmpfs", "overlay", "ecryptfs", "fuse.mergerfs"})
 # how file systems and file servers say that they offer no extended attributes
 NO_XATTRS = errno.ENOTSUP, errno.ENOSYS, errno.ENODATA, errno.EINVAL, errno.EACCES, errno.EPERM
+CHUNK_FILES = "chunks/??/" + "[0-9a-f]" * 64 + "-[0-9]*"
 ACCESS_ACL, DEFAULT_ACL = "system.posix_acl_access", "system.posix_acl_default"
 ACL_USER, ACL_GROUP_OBJ, ACL_GROUP = 2, 4, 8  # tags of the entries for a named user, the file's group, a named group
 
@@ -272,16 +273,22 @@ def library_devices(table: Path = MOUNT_TABLE) -> set[int]:
     return {mount.device_number for mount in read_mount_table(table) if mount.source == LIBRARY}
 
 
+def library_mountpoints() -> list[Path]:
+    """Where the library is mounted on this machine."""
+    return [mount.mountpoint for mount in read_mount_table(MOUNT_TABLE) if mount.source == LIBRARY]
+
+
 def share_devices() -> set[int]:
     """The device numbers of all mounts that are not known to be local. Such a share may export the library itself."""
     mounts = read_mount_table(MOUNT_TABLE)
     return {one.device_number for one in mounts if not os.major(one.device_number) and one.kind not in LOCAL_KINDS}
 
 
-def with_views(devices: set[int]) -> set[int]:
-    """`devices`, plus the mergerfs and bindfs mounts of folders on them: both show the same files."""
+def with_views(devices: set[int], or_around: Sequence[Path] = ()) -> set[int]:
+    """`devices`, plus the mergerfs and bindfs mounts of folders on them, or above one of `or_around`: both show the
+    same files."""
     found = set(devices)
-    for mount in read_mount_table(MOUNT_TABLE) if devices else ():
+    for mount in read_mount_table(MOUNT_TABLE) if devices or or_around else ():
         folders = [mount.source] if mount.kind.startswith("fuse") else []
         if mount.kind == "fuse.mergerfs":  # its source is shortened
             with suppress(OSError):
@@ -289,7 +296,8 @@ def with_views(devices: set[int]) -> set[int]:
                 folders = os.fsdecode(branches).split(":")
         for folder in filter(os.path.isabs, folders):
             with suppress(OSError):
-                if os.stat(folder).st_dev in found:
+                is_around = any(one.is_relative_to(os.path.realpath(folder)) for one in or_around)
+                if is_around or os.stat(folder).st_dev in found:
                     found.add(mount.device_number)
     return found
 
@@ -297,18 +305,23 @@ def with_views(devices: set[int]) -> set[int]:
 def part_of_a_home(folder: Path) -> str:
     """Describes a folder that is a home or a node's storage, of any home on this machine; "" for other folders."""
     with suppress(OSError):
-        if (folder / MARKER).exists():
+        # of a pool's disks only one has the marker
+        if (folder / MARKER).exists() or (os.path.isdir(folder / "chunks") and any(folder.glob(CHUNK_FILES))):
             return "the storage of a node"
         if (folder / "identity" / "member-ca.crt").exists():
             return "the folder of a home"
     return ""
 
 
+def own_folders(home: HomeFolder) -> list[Path]:
+    """The real paths of this home's folder, and of those of its storage nodes."""
+    return [Path(os.path.realpath(folder)) for folder in (home.path, *own_disks(home))]
+
+
 def overlaps_home(home: HomeFolder, path: Path) -> bool:
     """Whether a path is above or inside this home's folder, or that of one of its storage nodes."""
     whole = Path(os.path.realpath(path))
-    folders = (Path(os.path.realpath(folder)) for folder in (home.path, *own_disks(home)))
-    return any(folder.is_relative_to(whole) or whole.is_relative_to(folder) for folder in folders)
+    return any(folder.is_relative_to(whole) or whole.is_relative_to(folder) for folder in own_folders(home))
 
 
 def judge_own_folders(home: HomeFolder, source: Path) -> Callable[[LocalFile], str]:

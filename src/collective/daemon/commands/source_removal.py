@@ -28,6 +28,7 @@ from collective.daemon.commands.local_tree import (
     LocalFile,
     identity,
     library_devices,
+    library_mountpoints,
     part_of_a_home,
     share_devices,
     with_views,
@@ -91,7 +92,7 @@ class SourceRemoval:
         exists. In a pool it spares such files without a probe, which might land on another branch.
         """
         shares, filled = share_devices(), {file.source.parent for file in files}
-        on_shares, unverified = with_views(shares), []
+        on_shares, unverified = with_views(shares, or_around=library_mountpoints()), []
         for file in files:
             with suppress(Refused):  # no mount of this home shows what it may not read
                 if file.status.st_dev in on_shares and file.source not in filled and is_in_library(file.path):

@@ -56,6 +56,7 @@ async def run_coordinator(home: Home, settings: CoordinatorSettings, clock: Cloc
     """Serve until a signal or `federation leave` stops it. Raises: Misconfigured, Conflict (home or port in use)."""
     asyncio.get_running_loop().set_default_executor(ElasticPool())
     with until_stopped() as stop, home.locked():
+        home.note_coordinator()
         if home.has_left() and not settings.come_back:
             raise Misconfigured("this home left the federation", f"to come back: {home.start_line}")
         adjust_ballast(home.path / "ballast")

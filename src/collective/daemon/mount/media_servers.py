@@ -22,11 +22,12 @@ from collective.catalog.queries.changed_folders import ChangedFolders
 from collective.core.clock import Clock
 from collective.core.disk_threads import DiskThreads
 from collective.core.errors import CollectiveError, Refused
+from collective.core.mount_table import real_directory
 from collective.core.observe import Observer
 from collective.core.tasks import is_set_within
 from collective.daemon.config_notify import MediaServerConfig
 from collective.daemon.web_requests import call_web, read_secret
-from collective.mount import MountSettings, real_directory
+from collective.mount import MountSettings
 from collective.mount.merged.origins import MergedPath, Origins
 
 QUIET_SECONDS = 5.0

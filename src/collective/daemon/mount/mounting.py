@@ -15,12 +15,13 @@ from shlex import quote
 
 from collective.core.disk_errors import disk_error
 from collective.core.errors import Misconfigured, NotFound, Unreachable
+from collective.core.mount_table import find_mount, real_directory
 from collective.core.processes import continue_line, ends_within, is_suspended, process_start
 from collective.daemon.home_folder import HomeFolder
 from collective.daemon.log_files import ERROR_MARK, open_log_file
 from collective.daemon.runtime import PROGRAM
 from collective.daemon.unsent_changes import UnsentJournal, read_unsent
-from collective.mount import MountSettings, clean_stale, find_mount, real_directory
+from collective.mount import MountSettings, clean_stale
 from collective.mount import unmount as unmount_directory
 
 READY_SECONDS = 30.0

@@ -23,6 +23,7 @@ from collective.core.clock import Clock
 from collective.core.errors import CollectiveError, Misconfigured
 from collective.core.file_locks import locked_file
 from collective.core.full_seconds import IdleBackoff
+from collective.core.mount_table import find_mount
 from collective.core.observe import Observer
 from collective.core.processes import process_start
 from collective.core.whole_files import replace_file
@@ -40,7 +41,7 @@ from collective.daemon.runtime import first_error, until_stopped
 from collective.daemon.service_manager import notify_service_manager
 from collective.daemon.write_behind import HOME_WRITES
 from collective.health.event_loop_lag import BOUND_SECONDS, holds_document
-from collective.mount import MountSettings, check_cache_folder, find_mount, mark_unmounted
+from collective.mount import MountSettings, check_cache_folder, mark_unmounted
 from collective.mount.journal.directory import note_mountpoint
 from collective.mount.kernel.without_trio import without_trio
 from collective.mount.library_interface import Library, Names, Preparation, Sources

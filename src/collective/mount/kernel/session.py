@@ -27,6 +27,7 @@ import pyfuse3
 import pyfuse3.asyncio
 
 from collective.core.errors import Misconfigured, Unreachable
+from collective.core.mount_table import find_mount
 from collective.core.observe import SILENT, Observer
 from collective.core.tasks import run_all
 from collective.mount.files.file_system import FileSystem
@@ -37,7 +38,7 @@ from collective.mount.kernel.background_limit import REQUESTS, BackgroundLimit
 from collective.mount.kernel.cache_invalidation import Invalidator
 from collective.mount.kernel.handler_table import OwnHandler, in_new_session
 from collective.mount.kernel.handlers import KERNEL_ROOT_INO, Operations
-from collective.mount.kernel.mount_point import Mountpoint, find_mount, raise_read_ahead
+from collective.mount.kernel.mount_point import Mountpoint, raise_read_ahead
 from collective.mount.kernel.names_alone import NamesAlone
 from collective.mount.kernel.no_flush import NoFlush
 from collective.mount.kernel.preallocation import Preallocation
