@@ -1145,8 +1145,7 @@ def test_an_exact_get_does_not_rename_the_home_or_its_storage(
     monkeypatch.setattr(local_tree, "own_disks", lambda home: [storage])
     (tmp_path / "file").touch()
     library.run("put", tmp_path / "file", f"/media/{name}")
-    failed = library.told("get", "--exact", "/media", source, fails=True)["failed"]
-    assert failed == [str(source / name.removesuffix("/identity"))]
+    assert library.told("get", "--exact", "/media", source, fails=True)["failed"] == [str(source / name)]
     assert (source / name).is_dir()
 
 

@@ -10,8 +10,9 @@ from support.pools import pooled
 from support.poor_machine import check_mounting
 
 from collective.chunks.disk import MARKER, Disk
-from collective.core.errors import Misconfigured
+from collective.core.errors import Misconfigured, Refused
 from collective.daemon.commands.local_tree import part_of_a_home
+from collective.daemon.commands.source_removal import check_may_move
 from collective.daemon.own_disks import OWNER, refuse_other_owner
 
 pytestmark = pytest.mark.long
@@ -38,7 +39,8 @@ def test_a_running_home_is_refused_through_a_pool(alice: Home, elsewhere: Path) 
     """The command would find no lock, open the database, and delete its write-ahead log on closing."""
     log = (alice.path / "catalog.db-wal").stat().st_ino
     with pooled(elsewhere / "pool", [alice.path.parent], OPTIONS) as pool:
-        assert "is another path to the running home" in Home(pool / alice.path.name, "alice").run("ls").err
+        for command in ("ls", "pending", "coordinator"):
+            assert "another path to the running" in Home(pool / alice.path.name, "alice").run(command, timeout=30).err
     assert (alice.path / "catalog.db-wal").stat().st_ino == log
 
 
@@ -47,7 +49,8 @@ def test_get_leaves_the_home_alone(alice: Home, tmp_path: Path) -> None:
     before = key.read_bytes()
     alice.ok("put", tmp_path / "film", f"/media/old/{alice.path.name}/identity/member-ca.key")
     alice.ok("put", tmp_path / "film", "/media/old/beside")
-    assert "this home has its data there" in alice.run("get", "/media/old", alice.path.parent).err
+    assert "a home has its data there" in alice.run("get", "/media/old", alice.path.parent).err
+    assert "a home has its data there" in alice.run("get", f"/media/old/{alice.path.name}", alice.path).err
     assert key.read_bytes() == before
     assert (alice.path.parent / "beside").exists()
 
@@ -74,6 +77,16 @@ def test_a_disk_of_a_pool_is_storage_without_the_marker(alice: Home) -> None:
     alice.stop()
     (alice.path / "storage" / MARKER).unlink()
     assert part_of_a_home(alice.path / "storage") == "the storage of a node"
+
+
+def test_a_users_folder_beside_the_chunks_may_be_moved(tmp_path: Path) -> None:
+    for name in ("films", "chunks/ab"):
+        (tmp_path / "disk" / name).mkdir(parents=True)
+    (tmp_path / "disk" / MARKER).touch()
+    check_may_move(tmp_path / "disk/films", tmp_path / "home")
+    for name in ("", "chunks", "chunks/ab", MARKER):
+        with pytest.raises(Refused, match="the storage of a node"):
+            check_may_move(tmp_path / "disk" / name, tmp_path / "home")
 
 
 def test_two_pools_that_share_a_disk_see_each_others_probes(tmp_path: Path) -> None:
@@ -105,5 +118,6 @@ def test_a_new_home_deletes_no_folder_of_the_user(federation: Federation, name: 
     home.path.mkdir(mode=0o700, exist_ok=True)
     (home.path / name).mkdir()
     (home.path / name / "novel.txt").touch()
+    (home.path / name / "contacts.csv").touch()
     assert "would delete" in home.run("federation", "init", "--domain", "media.collective", "--member", "alice").err
     assert (home.path / name / "novel.txt").exists()

@@ -272,10 +272,11 @@ class Disk:
         return exists(self.directory / f"{PROBE}{name.hex()}")
 
     def leave_probe(self, name: bytes) -> bool:
-        """The lock on the marker does not pass through a pool, nor through some network file systems. Each branch gets
-        one: two pools may share only some."""
-        on_branches = [branch.folder for branch in self._branches if os.path.isdir(branch.folder / "chunks")]
-        return all(_leave_probe(place, name) for place in on_branches or [self.directory])
+        """The lock on the marker does not pass through a pool, nor through some network file systems. Each branch that
+        takes files gets one: two pools may share only some."""
+        usable = [one.folder for one in self._branches if one.takes_files and not self._is_unmounted(one)]
+        left = [_leave_probe(place, name) for place in usable if os.path.isdir(place / "chunks")]
+        return any(left) or _leave_probe(self.directory, name)  # a pool is drained because one of its disks fails
 
     def fault_of(self, id_: bytes, *, trust_fresh: bool) -> str:
         """Always "": the scrubber checks a disk's chunks."""

@@ -194,6 +194,7 @@ def pending(
     if bool(discarded) != bool(numbers or every) or (numbers and every):
         raise click.UsageError("write --discard with the numbers that `collective pending` lists, or --discard --all")
     home = current_folder()
+    home.check_no_other_path()  # its journals would look abandoned
     for line in (unreadable := unreadable_notes(home.mounts)):
         note(line)
     if save is not None:

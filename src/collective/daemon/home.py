@@ -46,10 +46,8 @@ if TYPE_CHECKING:
     from collective.daemon.config import CoordinatorConfig
     from collective.daemon.config_notify import MediaServerConfig
 
-# in `unfinished` and in `heads`
-_OWN_NAMES = re.compile(
-    r"\.?(identity|heads|catalog\.db|config\.json|additions|[0-9a-f]{64}|here|place|recovered|contacts)\b"
-)
+_IN_UNFINISHED = re.compile(r"identity|heads|catalog\.db(-wal|-shm)?|config\.json|additions\.json|\..+\.new")
+_IN_HEADS = re.compile(r"[0-9a-f]{64}|here|place|recovered|contacts|\..+\.new")
 
 
 @dataclass(frozen=True)
@@ -120,6 +118,7 @@ class Home(HomeFolder):
         """Also raises Misconfigured for prepared settings that are wrong, before a code is used up."""
         super().check_unused(recovering=recovering)
         self.config()
+        self._refuse_users_folders()
 
     @contextlib.contextmanager
     def being_made(self, *, recovering: bool = False) -> Iterator[Home]:
@@ -133,7 +132,6 @@ class Home(HomeFolder):
         ensure_private_directory(self.path)
         with self.locked():
             self.check_unused(recovering=recovering)
-            self._refuse_users_folders()
             unfinished = Home(self.unfinished)
             if unfinished.is_made:
                 self._roll_back()  # if it fails, its list stays for the next attempt
@@ -155,11 +153,11 @@ class Home(HomeFolder):
 
     def _refuse_users_folders(self) -> None:
         """Raises: Misconfigured if a folder that a new home replaces has files, and none of them is a home's."""
-        for folder in (self.unfinished, self.heads):
+        for folder, own in (self.unfinished, _IN_UNFINISHED), (self.heads, _IN_HEADS):
             names = [path.name for path in list_folder(folder)]
-            if names and not any(map(_OWN_NAMES.match, names)):
+            if names and not any(map(own.fullmatch, names)):
                 raise Misconfigured(
-                    f"{folder} has files that a new home would delete", "name an empty folder with --home"
+                    f"{folder} has files that a new home would delete", "move that folder away, and repeat the command"
                 )
 
     def _note_additions(self) -> None:

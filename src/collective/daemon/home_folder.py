@@ -238,7 +238,7 @@ class HomeFolder:
                     "leave `collective federation join` running; if it has ended, type the same line again",
                 )
             raise Misconfigured(f"there is no home at {self.path}", hint)
-        self._check_no_other_path()
+        self.check_no_other_path()
 
     def note_coordinator(self) -> None:
         """Record in the lock file that this process runs the home, and by which path."""
@@ -246,7 +246,7 @@ class HomeFolder:
             holder = [os.getpid(), process_start(os.getpid()), self.path.stat().st_dev, str(self.path)]
             (self.path / "lock").write_text(json.dumps(holder))
 
-    def _check_no_other_path(self) -> None:
+    def check_no_other_path(self) -> None:
         """Raises: Misconfigured if the coordinator runs, and only one of us sees the home through a pool or a share.
         Locks and sockets do not pass through those: SQLite would delete the write-ahead log that is in use."""
         try:
@@ -268,6 +268,7 @@ class HomeFolder:
         """Hold the home for writing its feeds. Raises: Conflict while another process does."""
         if not self.path.is_dir():
             self.check()
+        self.check_no_other_path()
         try:
             descriptor = os.open(self.path / "lock", os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
         except PermissionError:

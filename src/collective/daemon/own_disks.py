@@ -44,8 +44,12 @@ def note_owner(folder: Path, ca_key_hash: bytes) -> None:
 
 def refuse_other_owner(folder: Path, ca_key_hash: bytes) -> None:
     """Raises: Misconfigured if the disk belongs to another home: this one would delete its chunks as unknown."""
-    for place in (folder, *paths_on_branches(folder)):  # a pool shows only its first branch's note
-        if _owner(place) not in ("", ca_key_hash.hex()):
+    owners = {folder: _owner(folder)}
+    for branch in paths_on_branches(folder):  # a pool shows only its first branch's note
+        with contextlib.suppress(Misconfigured):  # one failing disk does not stop the node
+            owners[branch] = _owner(branch)
+    for place, owner in owners.items():
+        if owner not in ("", ca_key_hash.hex()):
             raise Misconfigured(
                 f"{place} has the chunks of another home, which this one would delete after a week",
                 "give each home a folder of its own with --storage-path; if this home takes the place of the other, "

@@ -39,7 +39,7 @@ from collective.daemon.commands.fetch_file import (
     set_xattrs,
     writing_to,
 )
-from collective.daemon.commands.local_tree import overlaps_home, own_folders, own_xattrs
+from collective.daemon.commands.local_tree import belongs_to_a_home, overlaps_home, own_xattrs
 from collective.daemon.commands.many_files import (
     RENAMED_ASIDE,
     Advance,
@@ -170,7 +170,7 @@ class _Copy:
     def _walk(self, top: Node, destination: Path) -> None:
         """Create the folders, symbolic links and special files, and queue the regular files."""
         _make_folder(top, destination, top=True)
-        waiting, own = [(top, destination)], own_folders(self._home)
+        waiting = [(top, destination)]
         while waiting:
             folder, target = waiting.pop()
             self._folders.extend([(folder, target)])
@@ -185,9 +185,9 @@ class _Copy:
                     if child.is_directory and not child.readable:
                         self._result.left_out.add("left out, because this home may not read it", inside)
                         continue
-                    if child.is_directory and Path(os.path.realpath(inside)) in own:
+                    if belongs_to_a_home(inside) and os.path.lexists(inside):
                         raise Misconfigured(
-                            f"{inside} is left as it is: this home has its data there", "fetch it elsewhere"
+                            f"{inside} is left as it is: a home has its data there", "fetch it elsewhere"
                         )
                     if child.symlink_target is None and os.path.islink(inside) and os.path.isdir(inside):
                         link = f"{inside} -> {inside.readlink()}"

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import errno
 import os
+import re
 import stat
 import struct
 from collections import defaultdict
@@ -31,6 +32,11 @@ LIBRARY = "collective"  # what mounts of the library are called
 LOCAL_KINDS = frozenset({"btrfs", "bcachefs", "zfs", "tmpfs", "overlay", "ecryptfs", "fuse.mergerfs"})
 # how file systems and file servers say that they offer no extended attributes
 NO_XATTRS = errno.ENOTSUP, errno.ENOSYS, errno.ENODATA, errno.EINVAL, errno.EACCES, errno.EPERM
+OWN_NAMES = re.compile(
+    r"identity|heads|mounts|snapshots|catalog\.db.*|lock|(config|peers|node)\.json|.+\.(disk|folder|bucket)"  # a home's
+    r"|chunks|tmp|quarantine|pages-.+|\.?collective-(disk|home|probe-.*)"  # a node's
+)
+STORAGE = "the storage of a node"
 CHUNK_FILES = "chunks/??/" + "[0-9a-f]" * 64 + "-[0-9]*"
 ACCESS_ACL, DEFAULT_ACL = "system.posix_acl_access", "system.posix_acl_default"
 ACL_USER, ACL_GROUP_OBJ, ACL_GROUP = 2, 4, 8  # tags of the entries for a named user, the file's group, a named group
@@ -307,21 +313,22 @@ def part_of_a_home(folder: Path) -> str:
     with suppress(OSError):
         # of a pool's disks only one has the marker
         if (folder / MARKER).exists() or (os.path.isdir(folder / "chunks") and any(folder.glob(CHUNK_FILES))):
-            return "the storage of a node"
+            return STORAGE
         if (folder / "identity" / "member-ca.crt").exists():
             return "the folder of a home"
     return ""
 
 
-def own_folders(home: HomeFolder) -> list[Path]:
-    """The real paths of this home's folder, and of those of its storage nodes."""
-    return [Path(os.path.realpath(folder)) for folder in (home.path, *own_disks(home))]
+def belongs_to_a_home(path: Path) -> bool:
+    """Whether a path is one of the files and folders that a home or node keeps. The user's own may lie beside them."""
+    return bool(OWN_NAMES.fullmatch(path.name) and part_of_a_home(path.parent))
 
 
 def overlaps_home(home: HomeFolder, path: Path) -> bool:
     """Whether a path is above or inside this home's folder, or that of one of its storage nodes."""
     whole = Path(os.path.realpath(path))
-    return any(folder.is_relative_to(whole) or whole.is_relative_to(folder) for folder in own_folders(home))
+    folders = (Path(os.path.realpath(folder)) for folder in (home.path, *own_disks(home)))
+    return any(folder.is_relative_to(whole) or whole.is_relative_to(folder) for folder in folders)
 
 
 def judge_own_folders(home: HomeFolder, source: Path) -> Callable[[LocalFile], str]:

@@ -19,13 +19,16 @@ import time
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
+from itertools import pairwise
 from pathlib import Path
 from shlex import quote
 
 from collective.core.bounded_map import BoundedMap
 from collective.core.errors import Refused
 from collective.daemon.commands.local_tree import (
+    STORAGE,
     LocalFile,
+    belongs_to_a_home,
     identity,
     library_devices,
     library_mountpoints,
@@ -230,8 +233,9 @@ def check_may_move(source: Path, home: Path) -> None:
         raise Refused(f"{source} is a link, and is not moved", f"to move what it leads to, name {quote(str(whole))}")
     if whole == own or whole in own.parents or own in whole.parents:
         raise Refused(f"{source} and this home's own folder lie in each other", "move its parts, without the home")
-    for place in (whole, *whole.parents):
-        if part := part_of_a_home(place):
+    for inner, place in pairwise((whole, whole, *whole.parents)):
+        # the user's own folders may lie beside a node's
+        if (part := part_of_a_home(place)) and (part != STORAGE or place == whole or belongs_to_a_home(inner)):
             raise Refused(f"{source} cannot be moved: {place} is {part}", "that home would lose it")
     if source.exists() and source.stat().st_dev in with_views(library_devices()):
         hint = "rename it there: collective mv. Of a mergerfs pool, name the folder on the disk itself"

@@ -70,6 +70,7 @@ async def recover_journals(home: Home, clock: Clock) -> None:
 
     A mount that resumes one of the journals ends this process. Raises: Full, Unreachable (disk).
     """
+    home.check_no_other_path()
     observer = open_log(home.path, clock)
     async with asyncio.TaskGroup() as group:
         for number in unfinished_journals(home.mounts):
