@@ -14,7 +14,7 @@ import time
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 from collective.core.disk_errors import disk_error, replace_failure
 from collective.core.disk_threads import unless_hung
@@ -23,7 +23,7 @@ from collective.core.file_locks import is_locked, try_lock
 from collective.core.file_lookup import exists
 from collective.core.mount_table import MOUNT_TABLE, find_mount, read_mount_table
 from collective.core.processes import continue_line, is_suspended, process_start
-from collective.core.schema import has_older_schema
+from collective.core.schema import SCHEMA_VERSION, has_older_schema
 from collective.core.unix_sockets import socket_address
 from collective.core.whole_files import replace_file, text_or_empty
 
@@ -91,6 +91,14 @@ def default_home(environment: Mapping[str, str] = os.environ) -> Path:
         return Path(environment.get("XDG_DATA_HOME") or Path.home() / ".local" / "share") / "collective"
     except RuntimeError as error:  # neither HOME nor an entry in /etc/passwd
         raise Misconfigured("this user has no home directory", "name a folder with --home") from error
+
+
+class _Coordinator(NamedTuple):
+    """What a running coordinator says of itself: the device and path by which it sees its home, and its schema."""
+
+    device: int
+    path: str
+    schema: int = SCHEMA_VERSION
 
 
 @dataclass(frozen=True)
@@ -243,19 +251,24 @@ class HomeFolder:
     def note_coordinator(self) -> None:
         """Record in the lock file that this process runs the home, and by which path."""
         with contextlib.suppress(OSError):  # a full disk
-            holder = [os.getpid(), process_start(os.getpid()), self.path.stat().st_dev, str(self.path)]
+            holder = [os.getpid(), process_start(os.getpid()), *_Coordinator(self.path.stat().st_dev, str(self.path))]
             (self.path / "lock").write_text(json.dumps(holder))
+
+    def _noted_coordinator(self) -> _Coordinator | None:
+        """None if it has ended, left no note, or runs in another container."""
+        try:
+            pid, started, device, path, schema, *_ = json.loads((self.path / "lock").read_bytes())
+            return _Coordinator(device, path, schema) if process_start(pid) == started else None
+        except (OSError, ValueError, TypeError):
+            return None
 
     def check_no_other_path(self) -> None:
         """Raises: Misconfigured if the coordinator runs, and only one of us sees the home through a pool or a share.
         Locks and sockets do not pass through those: SQLite would delete the write-ahead log that is in use."""
-        try:
-            pid, started, device, path = json.loads((self.path / "lock").read_bytes())
-            if device == self.path.stat().st_dev or process_start(pid) != started:
-                return
-        except (OSError, ValueError, TypeError):
+        running = self._noted_coordinator()
+        if running is None or running.device == self.path.stat().st_dev:
             return
-        devices = device, self.path.stat().st_dev
+        path, devices = running.path, (running.device, self.path.stat().st_dev)
         kinds = {one.kind for one in read_mount_table(MOUNT_TABLE) if one.device_number in devices}
         if any(kind.startswith(VIEW_KINDS) for kind in kinds):  # else this is a copy
             raise Misconfigured(
@@ -312,6 +325,8 @@ class HomeFolder:
 
     def has_older_coordinator(self) -> bool:
         """Whether the running coordinator is of an earlier release: it was not restarted since an upgrade."""
+        if running := self._noted_coordinator():  # opening the database would wait for a disk that stalls
+            return running.schema < SCHEMA_VERSION
         return bool(self.listening_process()) and has_older_schema(self.database)
 
     def read_mounts(self, *, in_any_container: bool = False) -> list[dict[str, Any]]:
