@@ -263,8 +263,8 @@ class HomeFolder:
             return None
 
     def check_no_other_path(self) -> None:
-        """Raises: Misconfigured if the coordinator runs, and only one of us sees the home through a pool or a share.
-        Locks and sockets do not pass through those: SQLite would delete the write-ahead log that is in use."""
+        """Raises: Misconfigured if the running coordinator and this process see the home on different devices, and one
+        is a pool or share. Locks do not pass through those: SQLite would delete the write-ahead log that is in use."""
         running = self._noted_coordinator()
         if running is None or running.device == self.path.stat().st_dev:
             return

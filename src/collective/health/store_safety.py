@@ -214,7 +214,7 @@ def copies_under_way(
 
 
 def as_said_of_member(refusal: str) -> str:
-    """A member's refusal of a copy, for people at another home."""
+    """Reword a member's refusal of a copy, in which "this home" means that member's."""
     return _STORAGE_FULL.sub("its storage is full", refusal)
 
 

@@ -111,7 +111,7 @@ class WriteBack:
         return next((error.message for error in (*left, *self._flusher.failures.values(), *failing)), "")
 
     def unsent_records(self) -> int:
-        """The journal's live records; 0 if nothing is left to send. Those of files without a name never are."""
+        """The journal's live records; 0 if nothing is left to send. A file without a name is never sent."""
         return self.journal.unsettled_count if any(self._queues.values()) or any(self.unsent()) else 0
 
     def unsent(self) -> Iterator[UnsentChange]:
