@@ -81,7 +81,7 @@ def test_nodes_have_a_moment_to_register(monkeypatch: pytest.MonkeyPatch, second
 def test_a_silent_node_is_named_with_the_address_that_is_dialled() -> None:
     node = NodeRecord(parse_address("node-02@alice.media.collective"), OFFERED, {}, [], ["127.0.0.1:8003"])
     (found,) = node_findings([node], {}, "", ("", ""))
-    assert found.mend.endswith("--lane or a firewall keeps this machine from 127.0.0.1:8003, or its disk hangs")
+    assert "--lane or a firewall keeps this machine from 127.0.0.1:8003, or its disk hangs" in found.mend
 
 
 @pytest.mark.parametrize(

@@ -242,6 +242,25 @@ def test_a_home_that_can_dial_nobody_is_brought_its_certificates(federation: Fed
 
 
 @pytest.mark.long
+def test_a_node_whose_clock_is_ahead_accepts_tickets_and_is_named(federation: Federation, tmp_path: Path) -> None:
+    """As with a hardware clock in local time."""
+    clock = tmp_path / "clock"
+    clock.write_text("+0")
+    alice = federation.found("alice")
+    alice.start()
+    alice.add_node(following(clock))
+    alice.ok("datastore", "create", "/media", "--replicas", "1")
+    alice.ok("node", "drain", "node-01")
+    clock.write_text("+3d")
+    wait_for(lambda: "is 3 days ahead of this machine's" in alice.ok("status").out, "the warning")
+    (tmp_path / "film").write_bytes(bytes(range(250)) * 1200)
+    alice.ok("put", tmp_path / "film", "/media/film")
+    assert not list(alice.path.glob("storage/chunks/*/*")), "the other node has taken it"
+    clock.write_text("+6d")  # setting its clock ends no ticket
+    alice.ok("put", tmp_path / "film", "/media/again")
+
+
+@pytest.mark.long
 def test_status_names_a_clock_that_is_behind_while_the_homes_are_connected(
     federation: Federation, tmp_path: Path
 ) -> None:
@@ -255,6 +274,6 @@ def test_status_names_a_clock_that_is_behind_while_the_homes_are_connected(
     bob.start()
     federation.connected()
     wait_for(lambda: "clock is 3 days behind that of bob" in alice.ok("status").out, "alice's warning")
-    assert "clock is 3 days ahead of that of alice" in bob.ok("status").out
+    wait_for(lambda: "clock is 3 days ahead of that of alice" in bob.ok("status").out, "bob's warning")
     clock.write_text("+0")
     wait_for(lambda: "clock" not in alice.ok("status").out.splitlines()[0], "the warning to end", 60)

@@ -194,10 +194,11 @@ class Home:
         config.setdefault("network", {})["peers"] = [{"member": other.name, "endpoint": other.endpoint}]
         (self.path / "config.json").write_text(json.dumps(config))
 
-    def add_node(self) -> Home:
-        """Enrol and start a node for a further disk as large as the first, and wait until it answers."""
+    def add_node(self, prefix: list[str] | None = None) -> Home:
+        """Enrol and start a node for a further disk as large as the first, and wait until it answers. `prefix`: words
+        before its commands, instead of this home's."""
         name = f"node-{len(self.nodes) + 2:02}"
-        machine = Home(self.path.with_name(f"{self.name}-{name}"), name, prefix=self.prefix)
+        machine = Home(self.path.with_name(f"{self.name}-{name}"), name, prefix=prefix or self.prefix)
         code = self.ok("enroll", "token", "--as", name, "--json").json["code"]
         machine.ok("enroll", "--token", f"{code}@{self.address.replace('0.0.0.0', '127.0.0.1')}:{self.ports[0]}")
         words = machine.command("node", "--storage", self.storage, "--lane", f"{self.address}:{machine.ports[2]}")

@@ -12,7 +12,7 @@ from simulation.loop import VirtualLoop
 from collective.core.layout import MAX_ENCRYPTED_CHUNK_BYTES
 from collective.core.tasks import end_all
 from collective.identity import ComponentKind
-from collective.transfer.nodes.ticket_issuer import TICKET_SECONDS
+from collective.identity.tickets import TICKET_SECONDS
 from collective.transfer.nodes.uplink import Uplink
 from collective.transfer.replicas.pacing import AWAITED_SHARE, LEAST_SHARE, CopyPacer, SpareCapacity
 from collective.transfer.replicas.sender import RENEW_SECONDS

@@ -108,6 +108,16 @@ async def test_a_ticket_is_renewed_early_and_serves_to_its_end() -> None:
     assert await holder.ready() is not first
 
 
+async def test_a_reader_whose_clock_is_ahead_keeps_its_ticket() -> None:
+    coordinator, clock = Coordinator(ManualClock()), ManualClock()
+    clock.advance(7200)
+    holder = Holder("alice.media.collective", b"s", b"v", coordinator, None, clock)  # type: ignore[arg-type]
+    first = await holder.ready()
+    coordinator.is_away = True
+    clock.advance(TICKET_SECONDS - 10)
+    assert await holder.ready() is first
+
+
 async def test_a_ticket_may_be_renewed_or_given_up_while_a_read_is_under_way() -> None:
     """The nodes that came with the next one may be fewer; a read without one is refused, and made again."""
     clock = ManualClock()

@@ -21,9 +21,10 @@ from google.protobuf.message import DecodeError
 from collective.admission.member_keys import request_member_ca
 from collective.admission.offline_join import FORMAT, parse_form
 from collective.core.address import named_member
+from collective.core.clock import SKEW_HINT
 from collective.core.errors import CollectiveError, Corrupt, Misconfigured, NotFound, Refused, error_named
 from collective.core.file_lookup import exists
-from collective.core.sizes import format_span
+from collective.core.sizes import format_skew
 from collective.identity import (
     ComponentKind,
     TrustStore,
@@ -102,9 +103,8 @@ def judge_offer(keys: InviteKeys, raw: bytes, chain: Chain, now: float) -> Offer
     ahead = now - reply.wall_milliseconds / 1000
     if abs(ahead) > MAX_CLOCK_DIFFERENCE_SECONDS:
         raise Misconfigured(
-            f"this machine's clock is {format_span(abs(ahead))} {'ahead of' if ahead > 0 else 'behind'} the"
-            " answering home's",
-            "set the wrong one: sudo timedatectl set-ntp true",
+            f"this machine's clock is {format_skew(ahead)} the answering home's",
+            SKEW_HINT,
         )
     renewed = reply.current_root_certificate  # b"" from an earlier version, which never renews the root
     current = read_successor(root, renewed, root) if renewed else root

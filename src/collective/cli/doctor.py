@@ -11,6 +11,7 @@ import click
 from collective.cli.arguments import LET_SOMEBODY_IN, current_home, note_other_home
 from collective.cli.calls import call, read_status
 from collective.cli.printing import json_option, print_result, say
+from collective.core.clock import SKEW_HINT
 from collective.core.errors import CollectiveError
 from collective.core.sizes import format_span
 from collective.daemon.home import Home
@@ -105,7 +106,7 @@ def _clocks(answers: Iterable[control_pb2.ReachAnswer]) -> Iterator[Check]:
             how = "ahead of" if ahead > 0 else "behind"
             span = format_span(abs(ahead)) if abs(ahead) >= 600 else f"{abs(ahead):.0f} s"
             message = f"this machine's is {span} {how} {answer.member}'s"
-            yield Check("clock", "warning", message, "set the wrong one: sudo timedatectl set-ntp true")
+            yield Check("clock", "warning", message, SKEW_HINT)
 
 
 def _router(reach: control_pb2.CheckReachReply) -> Iterator[Check]:

@@ -5,6 +5,8 @@ from __future__ import annotations
 from typing import Protocol
 
 CLOCK_STEP_SECONDS = 60.0  # smaller adjustments happen all the time
+SKEW_SECONDS = 300.0  # a difference between two clocks that is worth reporting
+SKEW_HINT = "set the wrong one: sudo timedatectl set-ntp true"
 
 
 class Clock(Protocol):

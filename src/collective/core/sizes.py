@@ -90,6 +90,11 @@ def format_span(seconds: float) -> str:
     return format_count(max(1, round(seconds / 60)), "minute")
 
 
+def format_skew(ahead_seconds: float) -> str:
+    """How one clock stands to another: `3 days ahead of`, `10 minutes behind`."""
+    return f"{format_span(abs(ahead_seconds))} {'ahead of' if ahead_seconds > 0 else 'behind'}"
+
+
 def format_watched(seconds: float | None) -> str:
     """The period over which an availability was measured, in words; None means the full 30 days."""
     if seconds is None or seconds >= 28 * 86400:  # a home restarts now and then

@@ -13,11 +13,11 @@ from pathlib import Path
 
 from cryptography.hazmat.primitives.serialization import Encoding
 
-from collective.core.clock import CLOCK_STEP_SECONDS, Clock
+from collective.core.clock import CLOCK_STEP_SECONDS, SKEW_HINT, SKEW_SECONDS, Clock
 from collective.core.errors import CollectiveError, Misconfigured
 from collective.core.full_seconds import sleep_about
 from collective.core.observe import Observer
-from collective.core.sizes import format_span
+from collective.core.sizes import format_skew
 from collective.identity import Credentials, TrustStore, save_certificate
 from collective.identity.certificates import parse_certificate
 from collective.identity.renewal import sign_renewal, take_authorities
@@ -27,7 +27,6 @@ from collective.wire import admission_pb2
 
 CHECK_SECONDS = 60.0  # a certificate is due 30 days before it expires
 CLOCK_SECONDS = 4.0  # check sooner when the clock is stepped, as often after a boot, or a certificate is invalid
-SKEW_SECONDS = 300.0  # a difference between two clocks that is worth reporting
 
 
 async def until_next_check(
@@ -77,10 +76,9 @@ async def renew_if_ended(credentials: Credentials, directory: Path, places: Sequ
     credentials.reload(directory)
     ahead = clock.wall() - reply.wall_milliseconds / 1000
     if not credentials.count(clock.wall()) and abs(ahead) > SKEW_SECONDS:
-        how = "ahead of" if ahead > 0 else "behind"
         raise Misconfigured(
-            f"this machine's clock is {format_span(abs(ahead))} {how} its coordinator's",
-            "set the wrong one: sudo timedatectl set-ntp true",
+            f"this machine's clock is {format_skew(ahead)} its coordinator's",
+            SKEW_HINT,
         )
     return True
 

@@ -15,11 +15,12 @@ from collective.catalog.models import path_text
 from collective.catalog.queries.copy_totals import copy_totals, totals_at
 from collective.catalog.queries.reader import Reader
 from collective.core.address import member_identity
+from collective.core.clock import SKEW_HINT, SKEW_SECONDS
 from collective.core.disk_errors import INODES_HINT, disk_error
-from collective.core.errors import CollectiveError, names_removal
+from collective.core.errors import CollectiveError, Full, Unreachable, names_removal
 from collective.core.layout import CHACHA20_POLY1305
 from collective.core.processes import continue_line
-from collective.core.sizes import format_count, format_size, format_span
+from collective.core.sizes import format_count, format_size, format_skew, format_span
 from collective.gossip import State
 from collective.health.event_loop_lag import hold_findings
 from collective.health.finding import CHECKING, MEMBER_NODE_DOWN, Finding
@@ -75,6 +76,10 @@ def node_findings(
             continue
         yield from hold_findings(name, node.status.loop)
         yield from _disk_findings(name, node.status, is_bucket=node.is_bucket)
+        if abs(ahead := node.status.clock_ahead_seconds) > SKEW_SECONDS:
+            yield Finding(
+                "warning", f"the clock of {name} is {format_skew(ahead)} this machine's", SKEW_HINT, "clock", name
+            )
         if node.status.is_read_only:
             cause, mend = node.trouble
             if name not in draining and not node.is_silent_to_others:  # a drain has to read it
@@ -107,7 +112,7 @@ def _node_down(node: NodeRecord, start_error: tuple[str, str] | None) -> Finding
         what, mend = "does not answer", "start it at its machine, with its options there: collective node"
         mend += "; as a service: sudo systemctl start collective-node@USER"
         mend += f"; if it runs, its --lane or a firewall keeps this machine from {', '.join(node.places)}"
-        mend += ", or its disk hangs"
+        mend += ", or its disk hangs, or its clock is months off"
     else:
         reason, hint = start_error
         what = f"does not answer: {reason}" if reason else "does not answer"
@@ -214,6 +219,14 @@ def storage_note(reader: Reader, nodes: Sequence[NodeRecord], embedded_log: str)
             "start the coordinator with --storage SIZE, or a node beside it",
             "no-storage",
         )
+
+
+def tier_findings(obstacles: Mapping[str, CollectiveError]) -> Iterable[Finding]:
+    """`obstacles`: by fast node, why files cannot leave it. A node that is silent has a finding of its own."""
+    for name, error in obstacles.items():
+        if not isinstance(error, Unreachable):
+            what = f"files cannot move from the fast node {name} to a slower one: {error.message}"
+            yield Finding("note" if isinstance(error, Full) else "warning", what, error.hint, "tier-stuck", name)
 
 
 def overflow_notes(reader: Reader, stuck: Mapping[bytes, int]) -> Iterable[Finding]:
@@ -444,7 +457,8 @@ def journal_findings(mounts: Path, unreadable: Mapping[Path, OSError]) -> Iterab
         yield Finding(
             "warning",
             "a mount's journal belongs to another user: the coordinator cannot see or send changes left in it",
-            f"unmount, run sudo chown -R {os.geteuid()} {shlex.quote(str(mounts.parent))}, and mount without sudo",
+            f"unmount, run sudo chown -R {os.geteuid()} {shlex.quote(os.path.realpath(mounts.parent))}, and mount"
+            " without sudo",
             "journal-unreadable",
         )
 
@@ -486,7 +500,7 @@ def lost_file_findings(writer: FeedWriter, reasons: Mapping[tuple[bytes, bytes],
             "error",
             f"{format_count(gone, 'file')} cannot be read whole: chunks are broken or lost and no other copy is"
             f" known: {named}",
-            "if a storage node is off, start it;"
+            "if a storage node is off, start it; if it may not read its chunks, give them to its user;"
             " if a disk of a pool is missing, mount it; if you replaced a disk and have the old one, copy its chunks/"
             f" over with `rsync -a`, and a file pages-* as pages-{writer.own_domain}, while the node is stopped;"
             " if this home had a bucket before a recovery, start it with that --storage-path;"
@@ -529,7 +543,8 @@ def certificate_findings(left_seconds: float, *, needs_root: bool = False) -> It
         yield Finding(
             "error",
             "this home's certificates have ended, and other members refuse it",
-            "it asks them for new ones by itself, as soon as a home that has them is reached; compare the clocks too"
+            "it asks them for new ones by itself, as soon as a home that has them is reached; compare the clocks too;"
+            " meanwhile `get` reads your own files while the coordinator is stopped"
             + (
                 "; if the home that admits members is gone, a deputy runs: collective federation take-over" * needs_root
             ),

@@ -17,6 +17,8 @@ from collective.wire import ticket_pb2
 _TAG = b"collective ticket 1\0"
 FORMAT = 1
 NONCE_BYTES = 16
+TICKET_SECONDS = 600.0  # long enough for a chunk on a thin line, short enough to forget
+ENDED_HINT = "try again; else compare the clocks of that home's machines"
 
 
 def sign_ticket(signing_key: Ed25519PrivateKey, ticket: ticket_pb2.Ticket) -> bytes:
@@ -48,6 +50,6 @@ def check_ticket(ticket: ticket_pb2.Ticket, *, issuer: str, bearer: str, policy_
     if ticket.bearer != bearer:
         raise Refused(f"the ticket is for {ticket.bearer}, not for {bearer}")
     if ticket.expires_milliseconds <= now * 1000:
-        raise Refused("the ticket has ended", "ask the coordinator for a new one")
+        raise Refused("the ticket has ended", ENDED_HINT)
     if ticket.policy_epoch < policy_epoch:
         raise Refused("the ticket is older than the coordinator's policy", "ask the coordinator for a new one")

@@ -1094,6 +1094,7 @@ class NodeStatusRequest(_message.Message):
     UNTRUSTED_FIELD_NUMBER: _builtins.int
     SERVED_BYTES_FIELD_NUMBER: _builtins.int
     COPY_BYTES_PER_SECOND_FIELD_NUMBER: _builtins.int
+    WALL_MILLISECONDS_FIELD_NUMBER: _builtins.int
     missing_after: _builtins.bytes
     """`missing_chunks` past this id"""
     policy_epoch: _builtins.int
@@ -1102,6 +1103,8 @@ class NodeStatusRequest(_message.Message):
     """what the coordinator sent from the node's disk since its last request"""
     copy_bytes_per_second: _builtins.int
     """as in PushRequest"""
+    wall_milliseconds: _builtins.int
+    """the coordinator's clock: no ticket ends before it says so; 0: not sent"""
     @_builtins.property
     def untrusted(self) -> Global___Untrusted:
         """whose connections the node is to close, and refuse from now on"""
@@ -1114,10 +1117,11 @@ class NodeStatusRequest(_message.Message):
         untrusted: Global___Untrusted | None = ...,
         served_bytes: _builtins.int = ...,
         copy_bytes_per_second: _builtins.int | None = ...,
+        wall_milliseconds: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_copy_bytes_per_second", b"_copy_bytes_per_second", "copy_bytes_per_second", b"copy_bytes_per_second", "untrusted", b"untrusted"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_copy_bytes_per_second", b"_copy_bytes_per_second", "copy_bytes_per_second", b"copy_bytes_per_second", "missing_after", b"missing_after", "policy_epoch", b"policy_epoch", "served_bytes", b"served_bytes", "untrusted", b"untrusted"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_copy_bytes_per_second", b"_copy_bytes_per_second", "copy_bytes_per_second", b"copy_bytes_per_second", "missing_after", b"missing_after", "policy_epoch", b"policy_epoch", "served_bytes", b"served_bytes", "untrusted", b"untrusted", "wall_milliseconds", b"wall_milliseconds"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__copy_bytes_per_second: _TypeAlias = _typing.Literal["copy_bytes_per_second"]  # noqa: Y015
     _WhichOneofArgType__copy_bytes_per_second: _TypeAlias = _typing.Literal["_copy_bytes_per_second", b"_copy_bytes_per_second"]  # noqa: Y015
@@ -1200,6 +1204,7 @@ class NodeStatusReply(_message.Message):
     COPIED_BYTES_FIELD_NUMBER: _builtins.int
     READ_BYTES_FIELD_NUMBER: _builtins.int
     SCRUB_FIELD_NUMBER: _builtins.int
+    CLOCK_AHEAD_SECONDS_FIELD_NUMBER: _builtins.int
     capacity_bytes: _builtins.int
     used_bytes: _builtins.int
     free_bytes: _builtins.int
@@ -1230,6 +1235,8 @@ class NodeStatusReply(_message.Message):
     """pushed to other members since the last reply"""
     read_bytes: _builtins.int
     """by other members' mounts and commands since the last reply"""
+    clock_ahead_seconds: _builtins.int
+    """of the node's clock, against the request's"""
     @_builtins.property
     def missing_chunks(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]:
         """set aside as broken and not here again; up to 1,024 of them"""
@@ -1266,10 +1273,11 @@ class NodeStatusReply(_message.Message):
         copied_bytes: _builtins.int = ...,
         read_bytes: _builtins.int = ...,
         scrub: Global___ScrubState | None = ...,
+        clock_ahead_seconds: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["loop", b"loop", "scrub", b"scrub"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["capacity_bytes", b"capacity_bytes", "chunk_count", b"chunk_count", "copied_bytes", b"copied_bytes", "disk_errors", b"disk_errors", "disk_room_bytes", b"disk_room_bytes", "file_system", b"file_system", "free_bytes", b"free_bytes", "instance_id", b"instance_id", "is_read_only", b"is_read_only", "lacks_inodes", b"lacks_inodes", "last_disk_error", b"last_disk_error", "last_disk_hint", b"last_disk_hint", "loop", b"loop", "missing_chunks", b"missing_chunks", "quarantined_count", b"quarantined_count", "read_bytes", b"read_bytes", "received_bytes", b"received_bytes", "reserve_bytes", b"reserve_bytes", "scrub", b"scrub", "served_bytes", b"served_bytes", "storage_path", b"storage_path", "store_fault", b"store_fault", "used_bytes", b"used_bytes"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["capacity_bytes", b"capacity_bytes", "chunk_count", b"chunk_count", "clock_ahead_seconds", b"clock_ahead_seconds", "copied_bytes", b"copied_bytes", "disk_errors", b"disk_errors", "disk_room_bytes", b"disk_room_bytes", "file_system", b"file_system", "free_bytes", b"free_bytes", "instance_id", b"instance_id", "is_read_only", b"is_read_only", "lacks_inodes", b"lacks_inodes", "last_disk_error", b"last_disk_error", "last_disk_hint", b"last_disk_hint", "loop", b"loop", "missing_chunks", b"missing_chunks", "quarantined_count", b"quarantined_count", "read_bytes", b"read_bytes", "received_bytes", b"received_bytes", "reserve_bytes", b"reserve_bytes", "scrub", b"scrub", "served_bytes", b"served_bytes", "storage_path", b"storage_path", "store_fault", b"store_fault", "used_bytes", b"used_bytes"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

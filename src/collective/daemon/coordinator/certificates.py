@@ -22,9 +22,10 @@ from cryptography.hazmat.primitives.serialization import Encoding
 
 from collective.catalog import Catalog
 from collective.catalog.queries.root_feed import RootFeed
+from collective.core.clock import SKEW_HINT, SKEW_SECONDS
 from collective.core.errors import CollectiveError, Corrupt, Unreachable
-from collective.core.sizes import format_span
-from collective.daemon.certificates import CHECK_SECONDS, SKEW_SECONDS, until_next_check
+from collective.core.sizes import format_skew, format_span
+from collective.daemon.certificates import CHECK_SECONDS, until_next_check
 from collective.daemon.coordinator.background import guarded
 from collective.health.finding import Finding
 from collective.identity import Credentials, RootAuthority, TrustStore, load_certificate, renew_all
@@ -124,13 +125,14 @@ class Certificates:
                 "root-key-away",
             )
         for ahead in (True, False):
-            found = {one: abs(by) for one, by in self.ahead_seconds.items() if (by > 0) is ahead}
+            found = {one: by for one, by in self.ahead_seconds.items() if (by > 0) is ahead}
             if found:
-                how = f"{format_span(max(found.values()))} {'ahead of' if ahead else 'behind'}"
+                differ = len({format_skew(by) for by in found.values()}) > 1
+                how = ("up to " if differ else "") + format_skew(max(found.values(), key=abs))
                 yield Finding(
                     "warning",
                     f"this machine's clock is {how} that of {' and '.join(sorted(found))}",
-                    "set the wrong one: sudo timedatectl set-ntp true",
+                    SKEW_HINT,
                     "clock",
                 )
 

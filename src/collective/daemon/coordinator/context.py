@@ -200,7 +200,7 @@ def open_context(
     use_saved_addresses(home.path, saves=True)
     paths = PathTable(clock, rules=config.network.path_rules(), blocked=PathBlocks(home.path, clock).kinds)
     dial = Dialer(home_keys.coordinator, trust, paths, clock)
-    nodes = NodeDirectory(dial, observer)
+    nodes = NodeDirectory(dial, observer, clock.wall)
     nodes.awaited = catalog.reader.own_member_record().nodes
     heads.attach(nodes, f"{EMBEDDED_NODE}@{own_domain}" if node_disk else "")
     peer_directory = PeerDirectory(

@@ -17,6 +17,7 @@ from collective.core.bounded_map import BoundedMap
 from collective.core.clock import Clock
 from collective.core.errors import CollectiveError, Corrupt, NotFound, Refused, Unreachable
 from collective.core.layout import ENCRYPTED_SEGMENT_BYTES
+from collective.identity.tickets import TICKET_SECONDS
 from collective.transfer.content.routes import (
     CALL_TIMEOUT_SECONDS,
     COORDINATOR,
@@ -83,6 +84,7 @@ class Holder:
     refuses_ticket: bool = False  # its last answer
     reported: set[bytes] = field(default_factory=set)  # chunks that it was asked to check
     _renew_at: float = 0.0  # wall
+    _expires_at: float = 0.0  # wall
     _fresh_until: float = float("-inf")  # monotonic
     _opening: asyncio.Lock = field(default_factory=asyncio.Lock)
     _routes: Sequence[NodeRoute] = ()
@@ -176,8 +178,11 @@ class Holder:
         self._holding = next(named, None)
         self._route = self._holding or next(iter(self._routes), None)
         self._route_of.clear()
-        ends = opened.expires_milliseconds / 1000
-        self._renew_at = min(max(ends - RENEW_BEFORE_SECONDS, (self.clock.wall() + ends) / 2), self._ends())
+        now, ends = self.clock.wall(), opened.expires_milliseconds / 1000
+        if ends - now < RENEW_BEFORE_SECONDS:  # even a prefetched one has more left: this clock is ahead
+            ends = now + TICKET_SECONDS
+        self._expires_at = ends
+        self._renew_at = min(max(ends - RENEW_BEFORE_SECONDS, (now + ends) / 2), self._ends())
         return opened
 
     def _all_routes(self, opened: control_pb2.OpenVersionReply, chunk_id: bytes) -> Iterator[NodeRoute | StreamRoute]:
@@ -189,7 +194,7 @@ class Holder:
 
     def _ends(self) -> float:
         """When the ticket is no longer usable (wall clock)."""
-        return self.opened.expires_milliseconds / 1000 - ENDING_SECONDS if self.opened is not None else 0.0
+        return self._expires_at - ENDING_SECONDS if self.opened is not None else 0.0
 
     async def read(
         self,

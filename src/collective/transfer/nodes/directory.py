@@ -67,7 +67,9 @@ def reachable_addresses(
 class NodeDirectory:
     """Nodes register with their own certificates. `client` calls a single one."""
 
-    def __init__(self, dial: Dial, observer: Observer) -> None:
+    def __init__(self, dial: Dial, observer: Observer, wall: Callable[[], float] = lambda: 0.0) -> None:
+        """`wall`: the clock by which tickets end; each status request carries its reading."""
+        self._wall = wall
         self.client = NodeCalls(dial)
         self.uplink = Uplink()
         self._observer = observer
@@ -435,6 +437,7 @@ class NodeDirectory:
                 untrusted=self.untrusted,
                 served_bytes=node.directly_served_bytes,
                 copy_bytes_per_second=self.uplink.bytes_per_second,
+                wall_milliseconds=int(self._wall() * 1000),
             )
             node.directly_served_bytes = 0
             reply = await self.client.call(node, NODE_STATUS, request)

@@ -380,6 +380,7 @@ class NodeService:
 
     async def status(self, caller: DataCaller, request: lane_pb2.NodeStatusRequest) -> lane_pb2.NodeStatusReply:
         self.policy.policy_epoch = max(self.policy.policy_epoch, request.policy_epoch)
+        self.policy.set_time(self.clock, request.wall_milliseconds)
         if request.HasField("untrusted"):
             self.shut_out(request.untrusted)
         if request.HasField("copy_bytes_per_second"):
@@ -388,6 +389,7 @@ class NodeService:
         self._refuse_if_hung(Misconfigured)
         status = await asyncio.wrap_future(self._status_thread.submit(self.store.watch.timed()(self.store.status)))
         status.instance_id = self._instance_id
+        status.clock_ahead_seconds = int(self.policy.ahead_seconds(self.clock))
         status.served_bytes, status.received_bytes = self.served_bytes, self.received_bytes
         status.copied_bytes, status.read_bytes = self._uplink.copies.take(), self._uplink.reads.take()
         status.storage_path = self.storage_path

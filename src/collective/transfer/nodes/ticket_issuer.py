@@ -10,9 +10,9 @@ from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 from collective.core.bounded_map import BoundedMap
 from collective.core.clock import Clock
 from collective.identity import sign_ticket
+from collective.identity.tickets import TICKET_SECONDS
 from collective.wire import ticket_pb2
 
-TICKET_SECONDS = 600.0  # long enough for a chunk on a thin line, short enough to forget
 UPLOAD_BYTES_PER_SECOND = 256 * 1024  # an upload's ticket holds longer by the time it takes at 2 Mbit/s
 READERS_KEPT = 65_536  # live read tickets that are remembered
 LONG_UPLOAD_SECONDS = 6 * 86_400.0  # abandoned chunks are kept for seven days anyway

@@ -22,6 +22,7 @@ from collective.core.clock import Clock
 from collective.core.errors import NotFound, Refused, Unreachable
 from collective.core.layout import decode_page, encrypted_size
 from collective.identity import check_ticket, open_ticket
+from collective.identity.tickets import ENDED_HINT
 from collective.net.data.responses import DataCaller, DataHandler
 from collective.wire import feed_pb2, lane_pb2, ticket_pb2
 
@@ -37,11 +38,12 @@ def no_such_chunk() -> NotFound:
 
 @dataclass
 class NodePolicy:
-    """What a member's coordinator says of its tickets: the key they are signed with, and the policy epoch."""
+    """What a member's coordinator says of its tickets: the key they are signed with, the policy epoch, and the time."""
 
     member_domain: str
     signing_key: Ed25519PublicKey | None = None
     policy_epoch: int = 0
+    _wall_offset: float | None = None  # the coordinator's wall clock less this machine's monotonic one
     _opened: dict[bytes, ticket_pb2.Ticket] = field(default_factory=lambda: BoundedMap(TICKETS_KEPT))  # by that key
 
     def update(self, signing_key: Ed25519PublicKey, policy_epoch: int) -> None:
@@ -50,6 +52,18 @@ class NodePolicy:
             self._opened.clear()
         self.signing_key = signing_key
         self.policy_epoch = max(self.policy_epoch, policy_epoch)
+
+    def set_time(self, clock: Clock, wall_milliseconds: int) -> None:
+        """Take the coordinator's time; 0 from an earlier release."""
+        self._wall_offset = wall_milliseconds / 1000 - clock.monotonic() if wall_milliseconds else None
+
+    def ahead_seconds(self, clock: Clock) -> float:
+        """Of this machine's clock, against the coordinator's; 0 if that is not known."""
+        return 0.0 if self._wall_offset is None else clock.wall() - clock.monotonic() - self._wall_offset
+
+    def now(self, clock: Clock) -> float:
+        """The time by which tickets end: the earlier of both clocks, since they may have been set back together."""
+        return clock.wall() - max(0.0, self.ahead_seconds(clock))
 
     def verify(self, signed: bytes, bearer: str, now: float) -> ticket_pb2.Ticket:
         """Raises: Refused, Unreachable (the coordinator has not called yet)."""
@@ -96,7 +110,7 @@ class TicketSessions:
 
     def take_ticket(self, caller: DataCaller, request: lane_pb2.PresentRequest) -> int:
         """Verify a ticket, and return a new handle for it. Raises: Refused, Unreachable."""
-        member, now = caller.peer.member_domain, self.clock.wall()
+        member, now = caller.peer.member_domain, self.policy.now(self.clock)
         if request.pages:
             layout = feed_pb2.Layout(
                 size_bytes=request.size_bytes,
@@ -163,8 +177,9 @@ class TicketSessions:
             raise Refused(f"there is no {scope} ticket under that handle", "show a ticket first")
         ticket = handle.ticket
         del handles[number]
-        if ticket.expires_milliseconds <= self.clock.wall() * 1000 or ticket.policy_epoch < self.policy.policy_epoch:
-            raise Refused("the ticket has ended", "ask the coordinator for a new one")
+        now = self.policy.now(self.clock)
+        if ticket.expires_milliseconds <= now * 1000 or ticket.policy_epoch < self.policy.policy_epoch:
+            raise Refused("the ticket has ended", ENDED_HINT)
         handles[number] = handle
         return handle
 

@@ -28,9 +28,9 @@ from collective.core.backoff import Backoff
 from collective.core.errors import CollectiveError, Corrupt, Full, Misconfigured, NotFound
 from collective.core.layout import CHUNKS_PER_PAGE, VersionLayout, decode_page, segment_count
 from collective.core.tasks import TasksByKey
+from collective.identity.tickets import TICKET_SECONDS
 from collective.transfer.content.holder import Holder
 from collective.transfer.content.ticket_client import RpcTicketProvider
-from collective.transfer.nodes.ticket_issuer import TICKET_SECONDS
 from collective.transfer.peers.connection_pool import ConnectionPool
 from collective.transfer.replicas.questions import (
     DAY_SECONDS,

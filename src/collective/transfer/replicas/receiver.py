@@ -28,11 +28,12 @@ from collective.core.bounded_map import BoundedMap
 from collective.core.errors import CollectiveError, Conflict, Corrupt, Full, NotFound, Refused
 from collective.core.layout import MAX_ENCRYPTED_CHUNK_BYTES
 from collective.core.sizes import MIB
+from collective.identity.tickets import TICKET_SECONDS
 from collective.transfer.nodes.chunk_guard import ChunkGuard
 from collective.transfer.nodes.chunk_lists import Chunks, chunks_of_pages, distinct
 from collective.transfer.nodes.directory import NodeDirectory
 from collective.transfer.nodes.record import NodeRecord
-from collective.transfer.nodes.ticket_issuer import TICKET_SECONDS, UPLOAD_BYTES_PER_SECOND, TicketIssuer
+from collective.transfer.nodes.ticket_issuer import UPLOAD_BYTES_PER_SECOND, TicketIssuer
 from collective.wire import control_pb2, feed_pb2
 
 COPIES_PER_CALL = 256  # offered or completed together; one entry states them
