@@ -8,13 +8,16 @@ from types import SimpleNamespace
 from typing import Any, cast
 from unittest.mock import AsyncMock
 
+import pytest
 from support.catalogs import TestFederation, put_versions
 from support.memory import tmp_path as tmp_path
 
 from collective.catalog.datastores import create_datastore
 from collective.catalog.retention.overflow import note_opened
 from collective.catalog.retention.pins import pin
+from collective.core.errors import Full
 from collective.core.layout import ChunkReference, encrypted_size, ids_in_page
+from collective.health.component_findings import tier_findings
 from collective.transfer.replicas.node_tiers import NodeTiers
 from collective.wire import feed_pb2
 
@@ -57,7 +60,7 @@ class Nodes:
 
 
 async def test_what_was_opened_longest_ago_leaves_a_fast_node(tmp_path: Path) -> None:
-    """Until a fifth of it is free; a pinned file stays, and what a program read lately."""
+    """Until a fifth of it is free; what a program read lately stays. A pin is no reason to stay."""
     federation = TestFederation(tmp_path)
     alice = federation.add("alice")
     store = create_datastore(alice.writer, b"/media", feed_pb2.MEDIA, 1, {}).feed_id
@@ -72,28 +75,39 @@ async def test_what_was_opened_longest_ago_leaves_a_fast_node(tmp_path: Path) ->
 
     nodes = Nodes(id_ for version in versions for id_ in chunks_of(version))
     pin(alice.writer, alice.reader.tree.resolve(b"/media/" + versions[0].hex().encode()))
-    note_opened(alice.writer, dict.fromkeys([versions[1], *versions[4:]], 4e9))
+    note_opened(alice.writer, dict.fromkeys([versions[1], *versions[3:]], 4e9))
     tiers = NodeTiers(alice, cast(Any, nodes), cast(Any, nodes))
     await tiers.tick()
     assert len(nodes.fast.chunks) == 10, "copied, and not deleted before the next round"
     for _ in range(3):
         await tiers.tick()
-    assert nodes.copied == chunks_of(versions[2]) | chunks_of(versions[3])
+    assert nodes.copied == chunks_of(versions[0]) | chunks_of(versions[2])
     assert not nodes.copied & nodes.fast.chunks
     federation.close()
 
 
-async def test_a_fast_node_full_of_what_stays_is_not_searched_each_minute(tmp_path: Path) -> None:
+async def test_chunks_of_small_files_leave_where_there_are_no_others(tmp_path: Path) -> None:
     federation = TestFederation(tmp_path)
-    nodes = Nodes([bytes(32)])
+    nodes = Nodes(bytes([number]) * 32 for number in range(10))
     tiers = NodeTiers(federation.add("alice"), cast(Any, nodes), cast(Any, nodes))
-    for _ in range(60):
+    for _ in range(5):
         await tiers.tick()
-    assert nodes.listings == 1
-    for _ in range(2):
-        await tiers.tick()
-    assert nodes.listings == 2
     federation.close()
+    assert (len(nodes.fast.chunks), nodes.listings) == (8, 1)
+
+
+async def test_what_stops_the_move_is_a_finding_while_it_lasts(tmp_path: Path) -> None:
+    federation = TestFederation(tmp_path)
+    nodes, drain = Nodes([bytes(32)]), AsyncMock()
+    drain.move.side_effect = Full("the storage is full", "add a disk")
+    tiers = NodeTiers(federation.add("alice"), cast(Any, nodes), drain)
+    with pytest.raises(Full):
+        await tiers.tick()
+    assert [finding.mend for finding in tier_findings(tiers.obstacles)] == ["add a disk"]
+    nodes.fast.status.free_bytes = 5 * SIZE
+    await tiers.tick()
+    federation.close()
+    assert not tiers.obstacles
 
 
 async def test_a_chunk_that_cannot_move_does_not_end_all_searches(tmp_path: Path) -> None:

@@ -54,8 +54,8 @@ def note_opened(writer: FeedWriter, opened: Mapping[bytes, float]) -> None:
 
 def longest_unopened(writer: FeedWriter, store: DataStore, limit: int | None = LOOKED_AT_ONCE) -> Iterator[_Row]:
     """(when it was opened, version id, plain bytes) of the versions that may leave this home. Removed, overwritten and
-    unreadable ones come first, then the least recently opened. `limit` None: all. Reads every version: not for event
-    loops.
+    unreadable ones come first, then the least recently opened. `limit` None: all, pinned ones too, for a move between
+    this home's nodes. Reads every version: not for event loops.
 
     Versions with the same chunks free space only when all have left. So with a `limit` they come together, and the
     latest opening counts for all. What `--from-folder` removed is left out while the new DataStore has it here."""
@@ -77,9 +77,9 @@ def longest_unopened(writer: FeedWriter, store: DataStore, limit: int | None = L
         return _chunk_list(writer.reader.layout(store.feed_id, version_id))
 
     free = (row for row in rows if row[0] or not converted or chunks(row[1]) not in converted)
-    leading = list(islice((row for row in free if not is_pinned(writer, row[1])), limit))
     if limit is None:
-        return iter(leading)
+        return free
+    leading = list(islice((row for row in free if not is_pinned(writer, row[1])), limit))
     same_size: dict[int, list[_Row]] = {size_bytes: [] for _, _, size_bytes in leading}
     for row in rows:
         if (alike := same_size.get(row[2])) is not None and len(alike) <= MOST_COMPARED:

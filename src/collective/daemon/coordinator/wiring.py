@@ -40,6 +40,7 @@ from collective.health.component_findings import (
     replaced_words,
     separate_bucket_notes,
     shut_out_finding,
+    tier_findings,
     who_replaced,
 )
 from collective.health.expected_absence import parse_machine_names
@@ -296,6 +297,7 @@ class CoordinatorServices:
                 *context.certificates.findings(),
                 *self.alerts.findings(),
                 *changes.findings(),
+                *tier_findings(self.storage.tiers.obstacles),
                 *overflow_notes(context.catalog.reader, dict(self.storage.overflow.stuck)),
                 *(earlier_version_notes(context.catalog.reader) if lacks_aes() else ()),
                 *mount_findings(context.home.unserved_mounts()),
