@@ -134,7 +134,7 @@ build_environment() {
   done
   if [ -e "$target" ]; then mv -T "$target" "$(mktemp -u "$target.old-XXXXXX")" || return 1; fi
   mv -T "$venv" "$target" || return 1
-  rm -rf "$target".old-* || say "delete what is left of the old environment: sudo rm -rf $target.old-*"
+  rm -rf "$target".old-* 2>/dev/null || say "delete what is left of the old environment: sudo rm -rf $target.old-*"
 }
 
 make_environment() {
@@ -152,7 +152,11 @@ make_environment() {
   fi
   wanted=$(cksum <"$top/$lock")
   python=$(find_python) || return 1
-  exec 9>"$top/.venv-$name.lock"
+  if [ -w "$top/.venv-$name.lock" ] || [ ! -e "$top/.venv-$name.lock" ]; then
+    exec 9>"$top/.venv-$name.lock"
+  else # root has made it
+    exec 9<"$top/.venv-$name.lock"
+  fi
   flock 9
   if [ -f "$stamp" ] && [ "$(cat "$stamp")" = "$wanted" ] && "$venv/bin/python" -c '' 2>/dev/null; then
     exec 9>&-

@@ -297,6 +297,17 @@ async def test_a_power_failure_leaves_nothing_to_repair_by_hand(
         await _open_disk(HomeFolder(tmp_path / "bob"), settings, b"bob's")
 
 
+async def test_the_heads_on_the_disk_of_another_home_are_neither_read_nor_written(tmp_path: Path) -> None:
+    """Else both homes would find a feed that their database lacks, and warn that it was restored."""
+    home, disk = Home(tmp_path / "bob"), tmp_path / "disk"
+    variables = {"FEDERATION_DOMAIN": "media.collective", "MEMBER_DOMAIN": "bob.media.collective"}
+    found_by_environment(home, SystemClock(), str(disk), variables)
+    await (await _open_disk(HomeFolder(tmp_path), NodeSettings("node-01", "", "", disk, storage_bytes=1), KEY)).close()
+    assert home.head_folders(str(disk))[0] == [home.heads]
+    (disk / "collective-home").unlink()  # as the refusal advises a home that takes the other's place
+    assert home.head_folders(str(disk))[0] == [home.heads, disk / "heads"]
+
+
 async def test_heads_are_kept_on_the_accepted_disk_alone(tmp_path: Path) -> None:
     """Not below the mount point of a disk that is away, and not on another that is mounted there meanwhile."""
     home, disk = Home(tmp_path), tmp_path / "disk"

@@ -44,6 +44,45 @@ def test_a_running_home_is_refused_through_a_pool(alice: Home, elsewhere: Path) 
     assert (alice.path / "catalog.db-wal").stat().st_ino == log
 
 
+def test_a_home_is_refused_through_a_pool_while_only_its_mount_runs(alice: Home, elsewhere: Path) -> None:
+    check_mounting()
+    (elsewhere / "library").mkdir()
+    alice.ok("mount", elsewhere / "library")
+    alice.stop()
+    with pooled(elsewhere / "pool", [alice.path.parent], OPTIONS) as pool:
+        assert "another path to the running" in Home(pool / alice.path.name, "alice").run("ls", timeout=30).err
+
+
+def test_get_keeps_the_link_to_a_home_and_its_mode(alice: Home, tmp_path: Path, elsewhere: Path) -> None:
+    alice.ok("put", tmp_path / "film", f"/media/old/{alice.path.name}/notes")
+    (link := elsewhere / alice.path.name).symlink_to(alice.path)
+    assert "a home has its data there" in alice.run("get", "/media/old", elsewhere).err
+    assert link.is_symlink()
+    alice.ok("get", "/media/old", alice.path.parent)
+    assert (alice.path / "notes").exists()
+    assert alice.path.stat().st_mode & 0o777 == 0o700
+
+
+def test_get_puts_no_old_log_beside_a_homes_database(alice: Home, tmp_path: Path, elsewhere: Path) -> None:
+    (elsewhere / "identity").mkdir()
+    (elsewhere / "identity" / "member-ca.crt").touch()
+    (elsewhere / "catalog.db").touch()
+    for name in ("catalog.db-wal", "config.json"):
+        alice.ok("put", tmp_path / "film", f"/media/old/{name}")
+    assert "a home has its data there" in alice.run("get", "/media/old", elsewhere).err
+    assert sorted(path.name for path in elsewhere.iterdir()) == ["catalog.db", "config.json", "identity"]
+
+
+def test_get_replaces_only_those_links_above_a_home_that_it_uses(alice: Home, tmp_path: Path, elsewhere: Path) -> None:
+    alice.ok("put", tmp_path / "film", "/media/old/up/notes")
+    (elsewhere / "up").symlink_to(alice.path.parent)
+    (tmp_path / "first").symlink_to(elsewhere / "up" / alice.path.name)
+    assert "a home has its data there" in Home(tmp_path / "first", "alice").run("get", "/media/old", elsewhere).err
+    assert (elsewhere / "up").is_symlink()
+    alice.ok("get", "/media/old", elsewhere)
+    assert not (elsewhere / "up").is_symlink()
+
+
 def test_get_leaves_the_home_alone(alice: Home, tmp_path: Path) -> None:
     key = alice.path / "identity" / "member-ca.key"
     before = key.read_bytes()
@@ -80,20 +119,22 @@ def test_a_disk_of_a_pool_is_storage_without_the_marker(alice: Home) -> None:
 
 
 def test_a_users_folder_beside_the_chunks_may_be_moved(tmp_path: Path) -> None:
-    for name in ("films", "chunks/ab"):
+    for name in ("snapshots", "chunks/ab"):
         (tmp_path / "disk" / name).mkdir(parents=True)
     (tmp_path / "disk" / MARKER).touch()
-    check_may_move(tmp_path / "disk/films", tmp_path / "home")
+    check_may_move(tmp_path / "disk/snapshots", tmp_path / "home")
     for name in ("", "chunks", "chunks/ab", MARKER):
         with pytest.raises(Refused, match="the storage of a node"):
             check_may_move(tmp_path / "disk" / name, tmp_path / "home")
 
 
-def test_two_pools_that_share_a_disk_see_each_others_probes(tmp_path: Path) -> None:
+@pytest.mark.parametrize("mode", ["RW", "NC"])
+def test_two_pools_that_share_a_disk_see_each_others_probes(tmp_path: Path, mode: str) -> None:
     old, shared, new = (tmp_path / name for name in ("old", "shared", "new"))
     for disk in (old, shared, new):
         (disk / "chunks").mkdir(parents=True)
-    with pooled(tmp_path / "a", [old, shared], OPTIONS) as a, pooled(tmp_path / "b", [new, shared], OPTIONS) as b:
+    both = f"{shared}={mode}"
+    with pooled(tmp_path / "a", [old, both], OPTIONS) as a, pooled(tmp_path / "b", [new, both], OPTIONS) as b:
         first, second = Disk.open(a, None), Disk.open(b, None)
         try:
             assert first.leave_probe(b"name")

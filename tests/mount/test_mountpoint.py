@@ -165,6 +165,9 @@ def test_only_root_shows_to_others_unless_allowed(tmp_path: Path, monkeypatch: p
     monkeypatch.setattr(subject.shutil, "which", lambda name: name)
     with pytest.raises(Misconfigured, match="user_allow_other"):
         Mountpoint(tmp_path / "library", allow_other=True)
+    monkeypatch.setattr(subject.os, "getuid", lambda: 3_999_999)
+    with pytest.raises(Misconfigured, match="which has no name"):
+        Mountpoint(tmp_path / "library")
     monkeypatch.setattr(subject.shutil, "which", lambda name: None)
     with pytest.raises(Misconfigured, match="apt-get install -y fuse3"):
         Mountpoint(tmp_path / "library")

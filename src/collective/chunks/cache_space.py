@@ -79,7 +79,7 @@ class CacheSpace:
         self._bytes_until_scan = 0
         self._has_space = False
         self._was_scanned = False
-        self._mount_point = mount_point_of(folder)
+        self.mount_point = mount_point_of(folder)
         self._error: OSError | None = None  # of the last scan
 
     @property
@@ -90,7 +90,7 @@ class CacheSpace:
     def take(self, size_bytes: int) -> bool:
         """Whether so much may be written. Raises: OSError where the disk is unmounted, read-only or failing."""
         self._bytes_until_scan -= size_bytes
-        if self._bytes_until_scan < 0 or not os.path.ismount(self._mount_point):
+        if self._bytes_until_scan < 0 or not os.path.ismount(self.mount_point):
             self.look()
         if self._error is not None:
             raise copy(self._error)  # the traceback of one that is kept would grow
@@ -106,9 +106,9 @@ class CacheSpace:
         """Scan the folder and evict what is over the limit, one process at a time."""
         self._bytes_until_scan, self._was_scanned, self._error = self._step_bytes, True, None
         try:
-            if not os.path.ismount(self._mount_point):  # the cache would fill the disk below, hidden from then on
-                self._mount_point.stat()  # a failing disk has its own error
-                raise FileNotFoundError(errno.ENOENT, "no disk is mounted", str(self._mount_point))
+            if not os.path.ismount(self.mount_point):  # the cache would fill the disk below, hidden from then on
+                self.mount_point.stat()  # a failing disk has its own error
+                raise FileNotFoundError(errno.ENOENT, "no disk is mounted", str(self.mount_point))
             self._folder.mkdir(mode=0o700, parents=True, exist_ok=True)
             with (self._folder / "lock").open("w") as lock:
                 fcntl.flock(lock, fcntl.LOCK_EX)

@@ -272,9 +272,9 @@ class Disk:
         return exists(self.directory / f"{PROBE}{name.hex()}")
 
     def leave_probe(self, name: bytes) -> bool:
-        """The lock on the marker does not pass through a pool, nor through some network file systems. Each branch that
-        takes files gets one: two pools may share only some."""
-        usable = [one.folder for one in self._branches if one.takes_files and not self._is_unmounted(one)]
+        """The lock on the marker does not pass through a pool, nor through some network file systems. Each branch gets
+        one, also one that takes no new files: two pools may share only some, and delete there too."""
+        usable = [one.folder for one in self._branches if not self._is_unmounted(one)]
         left = [_leave_probe(place, name) for place in usable if os.path.isdir(place / "chunks")]
         return any(left) or _leave_probe(self.directory, name)  # a pool is drained because one of its disks fails
 
@@ -286,7 +286,7 @@ class Disk:
         if self.is_local:
             self._ensure_mounted()
         self._quarantine.retry_unreadable(found)
-        return []
+        return self._quarantine.take_denials()
 
     def _ensure_mounted(self) -> None:
         """Raises: Misconfigured once the file system has shut down or was detached. It can be neither repaired nor

@@ -25,7 +25,8 @@ from collective.chunks.chunk_file import (
 from collective.chunks.encryption import hash_segments, range_of
 from collective.core.backoff import Backoff
 from collective.core.bounded_map import BoundedMap
-from collective.core.errors import NotFound
+from collective.core.disk_errors import disk_error
+from collective.core.errors import CollectiveError, NotFound
 from collective.core.file_lookup import exists
 from collective.core.layout import CHUNK_ID_BYTES, ENCRYPTED_SEGMENT_BYTES, MAX_ENCRYPTED_CHUNK_BYTES
 from collective.core.pools import paths_on_branches
@@ -49,6 +50,7 @@ class Quarantine:
         self._unreadable: dict[bytes, int] = {}  # id -> encrypted size, in the order in which they are tried again
         self._unreadable_changes = 0  # each change ends the back-off
         self._were_unreadable: set[bytes] = set()  # before the disk was opened
+        self._denial: CollectiveError | None = None
         self._retry = Backoff(10.0, 3600.0)  # a bad sector stalls the disk for seconds
         self._bad_until = BoundedMap[tuple[Path, int], float](BAD_SEGMENTS_KEPT)  # by file and segment, monotonic
 
@@ -61,10 +63,17 @@ class Quarantine:
         if id_ in self._were_unreadable or id_ in self._unreadable:
             try:
                 OpenFile(chunk_path(self._directory, id_, size_bytes), size_bytes).close()
-            except OSError:
+            except OSError as error:
+                if isinstance(error, PermissionError) and id_ not in self._unreadable:
+                    self._denial = disk_error(error, "a stored chunk cannot be read")
                 self._unreadable[id_] = size_bytes
                 return False
         return True
+
+    def take_denials(self) -> list[CollectiveError]:
+        """The error, once, if `admits` has met chunks of another user: they are intact, and must not pass for lost."""
+        denial, self._denial = self._denial, None
+        return [denial] if denial else []
 
     def forget(self, id_: bytes) -> None:
         """Stop retrying a chunk that was deleted."""

@@ -40,6 +40,9 @@ USED_AGAIN_SECONDS = 60.0  # a file's mtime is updated at most this often
 _TAG_BYTES = 16
 _LENGTH = struct.Struct(">I")
 MOST_PAGE_BYTES = 1 << 20  # a pair has 35 KB
+TAG = "CACHEDIR.TAG"
+TAG_TEXT = "Signature: 8a477f597d28d172789f06886806bc55\n# Films and files of other homes. It may be deleted.\n"
+"""Backup programs leave such folders out. Source: https://bford.info/cachedir/"""
 BLOCK_BYTES = 512  # what `st_blocks` counts
 
 
@@ -59,6 +62,12 @@ class CachedRun:
         """Of these segments."""
         start = self.first * ENCRYPTED_SEGMENT_BYTES
         return min(self.count * ENCRYPTED_SEGMENT_BYTES, encrypted_size(self.size_bytes) - start)
+
+
+def write_tag(folder: Path) -> None:
+    """Mark the folder as a cache, unless it is marked. Raises: OSError."""
+    if not (folder / TAG).exists():
+        (folder / TAG).write_text(TAG_TEXT)
 
 
 class ReadCache:
@@ -160,6 +169,9 @@ class ReadCache:
         except OSError:
             return None
         return whole[_LENGTH.size : _LENGTH.size + length], whole[_LENGTH.size + length :]
+
+    def has_pages(self, name: bytes) -> bool:
+        return os.path.exists(self._page_path(name))
 
     def write_pages(self, name: bytes, public: bytes, encrypted: bytes) -> int:
         """How many bytes were written. Raises: OSError."""

@@ -255,7 +255,7 @@ def _print_put(result: PutResult) -> None:
 
 @click.command()
 @click.argument("address")
-@click.argument("destination", type=NamedPath(allow_dash=True))
+@click.argument("destination", type=NamedPath(allow_dash=True, readable=False))
 @at_option
 @click.option(
     "--exact",

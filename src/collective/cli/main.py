@@ -6,12 +6,12 @@ import errno
 import io
 import os
 import re
+import shlex
 import sys
 import traceback
 from collections.abc import Sequence
 from contextlib import suppress
 from pathlib import Path
-from shlex import quote
 
 import click
 
@@ -161,9 +161,12 @@ def _explain(error: Exception, words: Sequence[str]) -> CollectiveError:
 def _hint_for_foreign_files(error: BaseException | None) -> str:
     """The remedy where another user has made files in this user's home; else ""."""
     if isinstance(error, PermissionError) and (home := _own_home_around(error.filename)):
+        from collective.daemon.commands.local_tree import storage_outside  # no command that works waits for it
+
+        real = Path(os.path.realpath(home))  # chown follows no link
         return (
             "files here, and in a --storage-path, may belong to another user, as after a command with sudo; to take"
-            f" them: sudo chown -R {os.geteuid()} {quote(home)}"
+            f" them: sudo chown -R {os.geteuid()} {shlex.join(map(str, [real, *storage_outside(real)]))}"
         )
     return ""
 

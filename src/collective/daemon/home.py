@@ -34,7 +34,7 @@ from collective.daemon.home_folder import (
 )
 from collective.daemon.write_behind import HOME_WRITES
 from collective.health.history import HealthHistory
-from collective.identity import Credentials, ensure_private_directory
+from collective.identity import Credentials, ensure_private_directory, load_certificate
 from collective.net.paths.choice import PathRules
 from collective.net.port_mapping.gateways import Gateway
 from collective.wire import feed_pb2
@@ -195,11 +195,16 @@ class Home(HomeFolder):
     def head_folders(self, storage_path: str = "") -> tuple[list[Path], Callable[[], bool]]:
         """The folders in which this machine keeps the signed heads (in the home and on its node's disk), and a check
         whether that disk is mounted. A home that remembers no disk may be on a new machine, and needs the heads on
-        whichever disk it gets."""
-        from collective.daemon.own_disks import is_mounted  # not needed by commands that only read
+        whichever disk it gets, unless that belongs to another home."""
+        from collective.daemon.own_disks import has_other_owner, is_mounted  # not needed by commands that only read
+        from collective.identity.trust import certified_key_hash
 
+        member_ca = self.identity / "member-ca.crt"
         storage, remembered = storage_path or self.last_storage_path(), self.path / f"{EMBEDDED_NODE}.disk"
         folders = [self.heads, Path(storage, "heads")] if is_folder(storage) else [self.heads]
+        is_new_disk = len(folders) > 1 and not exists(remembered) and exists(member_ca)
+        if is_new_disk and has_other_owner(Path(storage), certified_key_hash(load_certificate(member_ca))):
+            folders = [self.heads]
         return folders, lambda: not exists(remembered) or is_mounted(self, EMBEDDED_NODE, Path(storage))
 
     def reading(self) -> contextlib.closing[Reader]:

@@ -93,12 +93,30 @@ def default_home(environment: Mapping[str, str] = os.environ) -> Path:
         raise Misconfigured("this user has no home directory", "name a folder with --home") from error
 
 
-class _Coordinator(NamedTuple):
-    """What a running coordinator says of itself: the device and path by which it sees its home, and its schema."""
+def _home_before_sudo() -> Path | None:
+    """The home at the usual place of the user who runs this command with sudo, if there is one."""
+    if os.geteuid() or not (user := os.environ.get("SUDO_USER")):
+        return None
+    path = Path(os.path.expanduser(f"~{user}/.local/share/collective"))
+    return path if os.path.exists(path / "identity" / LAST_FILE) else None
+
+
+class _LockNote(NamedTuple):
+    """What a coordinator or mount notes in its lock file: the device and path by which it sees its home, and its
+    schema."""
 
     device: int
     path: str
     schema: int = SCHEMA_VERSION
+
+
+def _live_note(lock: Path) -> _LockNote | None:
+    """None if its process has ended, left no note, or runs in another container."""
+    try:
+        pid, started, device, path, schema, *_ = json.loads(lock.read_bytes())
+        return _LockNote(device, path, schema) if process_start(pid) == started else None
+    except (OSError, ValueError, TypeError):
+        return None
 
 
 @dataclass(frozen=True)
@@ -118,6 +136,10 @@ class HomeFolder:
     @property
     def heads(self) -> Path:
         return self.path / "heads"
+
+    @property
+    def lock(self) -> Path:
+        return self.path / "lock"
 
     @property
     def socket(self) -> Path:
@@ -237,6 +259,8 @@ class HomeFolder:
         if not self.is_made:
             hint = "make one with `collective federation init`, `federation join` or `recover`, or name it with --home"
             hint += "; if there was one, mount its disk instead"
+            if self.command_line == "collective" and (theirs := _home_before_sudo()):
+                hint = f"the user who typed sudo has one at {theirs}: type the command without sudo"
             if (old := HomeFolder(self.stolen)).is_made:
                 hint = "`collective recover --stolen` is not finished here: repeat it, unless it was refused for good;"
                 hint += f" then the old home runs with: {old.command_line} coordinator --federation"
@@ -248,24 +272,22 @@ class HomeFolder:
             raise Misconfigured(f"there is no home at {self.path}", hint)
         self.check_no_other_path()
 
-    def note_coordinator(self) -> None:
-        """Record in the lock file that this process runs the home, and by which path."""
+    def write_lock_note(self, lock: Path) -> None:
+        """Record in its lock file that this process keeps the home's database open, and by which path."""
         with contextlib.suppress(OSError):  # a full disk
-            holder = [os.getpid(), process_start(os.getpid()), *_Coordinator(self.path.stat().st_dev, str(self.path))]
-            (self.path / "lock").write_text(json.dumps(holder))
+            note = [os.getpid(), process_start(os.getpid()), *_LockNote(self.path.stat().st_dev, str(self.path))]
+            lock.write_text(json.dumps(note))
 
-    def _noted_coordinator(self) -> _Coordinator | None:
-        """None if it has ended, left no note, or runs in another container."""
-        try:
-            pid, started, device, path, schema, *_ = json.loads((self.path / "lock").read_bytes())
-            return _Coordinator(device, path, schema) if process_start(pid) == started else None
-        except (OSError, ValueError, TypeError):
-            return None
+    def _note_of_a_mount(self) -> _LockNote | None:
+        with contextlib.suppress(OSError):
+            return next(filter(None, map(_live_note, self.mounts.glob("*.lock"))), None)
+        return None
 
     def check_no_other_path(self) -> None:
-        """Raises: Misconfigured if the running coordinator and this process see the home on different devices, and one
-        is a pool or share. Locks do not pass through those: SQLite would delete the write-ahead log that is in use."""
-        running = self._noted_coordinator()
+        """Raises: Misconfigured if this process and the running coordinator or mount see the home on different
+        devices, and one is a pool or share. Locks do not pass through those: SQLite would delete the write-ahead log
+        that is in use."""
+        running = _live_note(self.lock) or self._note_of_a_mount()
         if running is None or running.device == self.path.stat().st_dev:
             return
         path, devices = running.path, (running.device, self.path.stat().st_dev)
@@ -273,7 +295,7 @@ class HomeFolder:
         if any(kind.startswith(VIEW_KINDS) for kind in kinds):  # else this is a copy
             raise Misconfigured(
                 f"{self.path} is another path to the running home {path}, or a copy of it",
-                f"name it as its coordinator does: --home {shlex.quote(path)}; for a copy, stop that coordinator first",
+                f"name it by that path: --home {shlex.quote(path)}; for a copy, stop that home and its mounts first",
             )
 
     @contextlib.contextmanager
@@ -283,7 +305,7 @@ class HomeFolder:
             self.check()
         self.check_no_other_path()
         try:
-            descriptor = os.open(self.path / "lock", os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
+            descriptor = os.open(self.lock, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
         except PermissionError:
             raise  # the command says whose files they are
         except OSError as error:
@@ -325,7 +347,7 @@ class HomeFolder:
 
     def has_older_coordinator(self) -> bool:
         """Whether the running coordinator is of an earlier release: it was not restarted since an upgrade."""
-        if running := self._noted_coordinator():  # opening the database would wait for a disk that stalls
+        if running := _live_note(self.lock):  # opening the database would wait for a disk that stalls
             return running.schema < SCHEMA_VERSION
         return bool(self.listening_process()) and has_older_schema(self.database)
 

@@ -42,6 +42,13 @@ def note_owner(folder: Path, ca_key_hash: bytes) -> None:
             replace_file(folder / OWNER, f"{ca_key_hash.hex()}\n".encode())
 
 
+def has_other_owner(folder: Path, ca_key_hash: bytes) -> bool:
+    """Whether the disk names another home as its owner. Blocks."""
+    with contextlib.suppress(Misconfigured):
+        return _owner(folder) not in ("", ca_key_hash.hex())
+    return False
+
+
 def refuse_other_owner(folder: Path, ca_key_hash: bytes) -> None:
     """Raises: Misconfigured if the disk belongs to another home: this one would delete its chunks as unknown."""
     owners = {folder: _owner(folder)}

@@ -56,7 +56,7 @@ async def open_control(home: HomeFolder, *, need_running: bool = False) -> Async
                     raise Refused(
                         f"this home's coordinator runs as another user (uid {home.socket.stat().st_uid})",
                         f"run the command as that user; or stop the coordinator, and give the home and its storage"
-                        f" to this one: sudo chown -R {os.geteuid()} {shlex.quote(str(home.path))}",
+                        f" to this one: sudo chown -R {os.geteuid()} {shlex.quote(os.path.realpath(home.path))}",
                     ) from None
                 process = home.listening_process()
                 if process and is_suspended(process):

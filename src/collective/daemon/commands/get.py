@@ -39,7 +39,13 @@ from collective.daemon.commands.fetch_file import (
     set_xattrs,
     writing_to,
 )
-from collective.daemon.commands.local_tree import belongs_to_a_home, overlaps_home, own_xattrs
+from collective.daemon.commands.local_tree import (
+    belongs_to_a_home,
+    is_on_path_to_home,
+    overlaps_home,
+    own_xattrs,
+    part_of_a_home,
+)
 from collective.daemon.commands.many_files import (
     RENAMED_ASIDE,
     Advance,
@@ -143,6 +149,7 @@ class _Copy:
         self._other_names: Spool[tuple[Node, Path]] = Spool(home.path)
         self._errors: dict[int, CollectiveError] = {}  # by ino
         self._taken: set[Path] = set()  # targets that are named like partial files
+        self._homes: set[Path] = set()  # targets that were a home or a node's storage before
 
     async def run(self, node: Node, destination: Path, advance: Advance) -> None:
         if not node.is_directory:
@@ -174,6 +181,8 @@ class _Copy:
         while waiting:
             folder, target = waiting.pop()
             self._folders.extend([(folder, target)])
+            if part_of_a_home(target):
+                self._homes.add(target)
             folded: dict[str, bytes] = {}
             for name, child in folder_entries(self._tree.list, folder.ino):
                 inside = target / os.fsdecode(name)
@@ -185,7 +194,7 @@ class _Copy:
                     if child.is_directory and not child.readable:
                         self._result.left_out.add("left out, because this home may not read it", inside)
                         continue
-                    if belongs_to_a_home(inside) and os.path.lexists(inside):
+                    if (target in self._homes and _is_in_use(inside)) or self._cuts_off_a_home(child, inside):
                         raise Misconfigured(
                             f"{inside} is left as it is: a home has its data there", "fetch it elsewhere"
                         )
@@ -201,6 +210,12 @@ class _Copy:
                         waiting.append((child, inside))
                 except (Conflict, Full, Misconfigured) as error:
                     self._result.failures.add(inside, error)
+
+    def _cuts_off_a_home(self, node: Node, target: Path) -> bool:
+        """Whether `target` is a symbolic link that leads to a home's data, and `node` is not the same link."""
+        if not (os.path.islink(target) and os.path.isdir(target)) or os.readlink(bytes(target)) == node.symlink_target:
+            return False
+        return bool(part_of_a_home(target)) or is_on_path_to_home(self._home, target)
 
     def _rename_other_type(self, node: Node, target: Path) -> None:
         """Rename `target` if only one of it and `node` is a folder. A symbolic link is replaced anyway. Raises:
@@ -313,9 +328,12 @@ class _Copy:
     def _finish_folder(self, folder: Node, target: Path, *, is_top: bool) -> None:
         if folder.store_id is None:
             return  # it leads to DataStores, and has neither mode nor time of its own
+        if target in self._homes:
+            return  # its mode keeps other users from the keys
         with self._result.failures.catching(target), writing_to(target):
             if is_top and (
                 target.stat().st_mode & stat.S_ISVTX
+                or not os.access(target, os.R_OK)
                 or set(os.listdir(bytes(target))) - {name for name, _ in folder_entries(self._tree.list, folder.ino)}
             ):
                 return  # a shared folder such as /tmp, or one that has other files too: keep its attributes
@@ -335,6 +353,12 @@ class _Copy:
         for folder in *(target for _, target in self._folders), destination.parent:
             with self._result.failures.catching(folder), writing_to(folder):
                 sync_folder(folder)
+
+
+def _is_in_use(target: Path) -> bool:
+    """Whether a home has data under this name, or its database would take a file there for its write-ahead log."""
+    used = target.with_name("catalog.db") if target.name.startswith("catalog.db-") else target
+    return belongs_to_a_home(target) and os.path.lexists(used)
 
 
 def _is_stream(destination: Path) -> bool:

@@ -32,10 +32,10 @@ LIBRARY = "collective"  # what mounts of the library are called
 LOCAL_KINDS = frozenset({"btrfs", "bcachefs", "zfs", "tmpfs", "overlay", "ecryptfs", "fuse.mergerfs"})
 # how file systems and file servers say that they offer no extended attributes
 NO_XATTRS = errno.ENOTSUP, errno.ENOSYS, errno.ENODATA, errno.EINVAL, errno.EACCES, errno.EPERM
-OWN_NAMES = re.compile(
-    r"identity|heads|mounts|snapshots|catalog\.db.*|lock|(config|peers|node)\.json|.+\.(disk|folder|bucket)"  # a home's
-    r"|chunks|tmp|quarantine|pages-.+|\.?collective-(disk|home|probe-.*)"  # a node's
+HOME_NAMES = re.compile(
+    r"identity|heads|mounts|snapshots|catalog\.db.*|lock|(config|peers|node)\.json|.+\.(disk|folder|bucket)"
 )
+NODE_NAMES = re.compile(r"chunks|heads|tmp|quarantine|pages-.+|\.?collective-(disk|home|probe-.*)")
 STORAGE = "the storage of a node"
 CHUNK_FILES = "chunks/??/" + "[0-9a-f]" * 64 + "-[0-9]*"
 ACCESS_ACL, DEFAULT_ACL = "system.posix_acl_access", "system.posix_acl_default"
@@ -314,14 +314,40 @@ def part_of_a_home(folder: Path) -> str:
         # of a pool's disks only one has the marker
         if (folder / MARKER).exists() or (os.path.isdir(folder / "chunks") and any(folder.glob(CHUNK_FILES))):
             return STORAGE
-        if (folder / "identity" / "member-ca.crt").exists():
-            return "the folder of a home"
-    return ""
+    return "the folder of a home" if _has_identity(folder) else ""
+
+
+def _has_identity(folder: Path) -> bool:
+    return os.path.exists(folder / "identity" / "member-ca.crt")
 
 
 def belongs_to_a_home(path: Path) -> bool:
     """Whether a path is one of the files and folders that a home or node keeps. The user's own may lie beside them."""
-    return bool(OWN_NAMES.fullmatch(path.name) and part_of_a_home(path.parent))
+    if HOME_NAMES.fullmatch(path.name) and _has_identity(path.parent):
+        return True
+    return bool(NODE_NAMES.fullmatch(path.name)) and part_of_a_home(path.parent) == STORAGE
+
+
+def storage_outside(home: Path) -> Iterator[Path]:
+    """What the nodes of a home keep outside its folder: their folders, or of one with other files their own names."""
+    for disk in (Path(os.path.realpath(noted)) for noted in own_disks(HomeFolder(home))):
+        if not disk.is_relative_to(home):
+            with suppress(OSError):
+                names = sorted(os.listdir(disk))
+                own = [disk / name for name in names if NODE_NAMES.fullmatch(name)]
+                yield from [disk] if len(own) == len(names) else own
+
+
+def is_on_path_to_home(home: HomeFolder, link: Path) -> bool:
+    """Whether this home names its folder, or that of one of its storage nodes, through this symbolic link."""
+    paths, links = [home.path, *own_disks(home)], set[Path]()
+    for path in paths:  # it grows by what the links on the way lead to
+        for step in filter(os.path.islink, (path, *path.parents)):
+            if (met := Path(os.path.realpath(step.parent), step.name)) not in links:
+                links.add(met)
+                with suppress(OSError):
+                    paths.append(met.parent / met.readlink())
+    return Path(os.path.realpath(link.parent), link.name) in links
 
 
 def overlaps_home(home: HomeFolder, path: Path) -> bool:

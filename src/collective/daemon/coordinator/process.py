@@ -56,7 +56,7 @@ async def run_coordinator(home: Home, settings: CoordinatorSettings, clock: Cloc
     """Serve until a signal or `federation leave` stops it. Raises: Misconfigured, Conflict (home or port in use)."""
     asyncio.get_running_loop().set_default_executor(ElasticPool())
     with until_stopped() as stop, home.locked():
-        home.note_coordinator()
+        home.write_lock_note(home.lock)
         if home.has_left() and not settings.come_back:
             raise Misconfigured("this home left the federation", f"to come back: {home.start_line}")
         adjust_ballast(home.path / "ballast")
@@ -148,7 +148,7 @@ async def _serve(
         )
         await stop.wait()
         await leases.close()  # mounts flush their changes while the node still runs
-        exit_within(STOP_SECONDS, context.observer, context.home.path / "lock")
+        exit_within(STOP_SECONDS, context.observer, context.home.lock)
         for task in tasks:
             task.cancel()
 

@@ -166,7 +166,8 @@ async def _serve(parts: _Parts, record: Path, stack: AsyncExitStack, is_ready: C
         if writer is not None:
             note_mountpoint(writer.journal.folder, settings.mountpoint)
         with suppress(OSError):  # a full disk: it is written later
-            stack.enter_context(locked_file(record.with_suffix(".lock")))
+            stack.enter_context(locked_file(lock := record.with_suffix(".lock")))
+            parts.home.write_lock_note(lock)
             _write_record(record, _figures(parts))
         supervise(partial(_write_statistics, parts, record))
         background.append(group.create_task(report_ready()))
@@ -316,6 +317,7 @@ def _figures(parts: _Parts) -> dict[str, object]:
         if cache is None
         else {
             "folder": str(settings.cache_folder),
+            "mount_point": str(cache.mount_point),
             "limit_bytes": settings.disk_cache_bytes,
             "read_bytes": cache.read_bytes,
             "lacks_room": cache.lacks_space,

@@ -13,6 +13,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import errno
 import os
 import re
 import signal
@@ -147,11 +148,18 @@ def _scan(folder: Path) -> tuple[dict[int, bool], dict[Path, OSError]]:
     unfinished, unreadable = {}, {}
     for path in paths:
         try:
-            if list_segments(path):
+            if segments := list_segments(path):
+                _check_may_read(segments[-1][1])
                 unfinished[_number(path)] = is_locked(path / LOCK)
         except OSError as error:
             unreadable[path] = error
     return unfinished, unreadable
+
+
+def _check_may_read(segment: Path) -> None:
+    """Raises: PermissionError, as for what a mount by root has written into this user's journal."""
+    if not os.access(segment, os.R_OK, effective_ids=True) and os.path.exists(segment):
+        raise PermissionError(errno.EACCES, os.strerror(errno.EACCES), str(segment))
 
 
 def journal_path(folder: Path, number: int) -> Path:

@@ -12,6 +12,7 @@ from __future__ import annotations
 
 import errno
 import os
+import pwd
 import shlex
 import shutil
 import stat
@@ -212,6 +213,11 @@ def check_fuse(*, allow_other: bool) -> None:
         return
     if shutil.which("fusermount3") is None:
         raise Misconfigured("fusermount3 is not installed", "sudo apt-get install -y fuse3")
+    try:
+        pwd.getpwuid(os.getuid())
+    except KeyError:  # fusermount3 notes the name in the mount table
+        hint = f"give it one: sudo useradd --uid {os.getuid()} collective   (in a container: share /etc/passwd)"
+        raise Misconfigured(f"fusermount3 mounts nothing for uid {os.getuid()}, which has no name", hint) from None
     if allow_other:
         lines = FUSE_SETTINGS.read_bytes().splitlines() if FUSE_SETTINGS.exists() else []
         if not any(line.partition(b"#")[0].strip() == b"user_allow_other" for line in lines):

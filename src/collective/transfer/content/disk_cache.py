@@ -12,10 +12,11 @@ from collections.abc import Callable, Iterable
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from functools import partial
+from pathlib import Path
 from typing import Any
 
 from collective.chunks.cache_space import CacheSpace
-from collective.chunks.read_cache import CachedRun, ReadCache, open_found
+from collective.chunks.read_cache import CachedRun, ReadCache, open_found, write_tag
 from collective.core.buffers import BufferPool
 from collective.core.clock import Clock
 from collective.core.disk_errors import disk_error
@@ -67,10 +68,12 @@ class DiskCache:
         self._writer.shutdown(wait=False, cancel_futures=True)
 
     async def watch_free_space(self) -> None:
-        """Evict when other programs fill the disk. Ends by cancellation."""
+        """Evict when other programs fill the disk, and replace a tag that they have deleted. Ends by cancellation."""
         while True:
             await asyncio.sleep(SPACE_CHECK_SECONDS)
             await asyncio.get_running_loop().run_in_executor(self._writer, self._space.look_for_others)
+            with suppress(OSError):
+                await asyncio.get_running_loop().run_in_executor(self._writer, write_tag, self._files.folder)
 
     # ------------------------------------------------------------ reading
 
@@ -154,6 +157,11 @@ class DiskCache:
         return self._space.is_closed
 
     @property
+    def mount_point(self) -> Path:
+        """Of the disk that the cache was opened on."""
+        return self._space.mount_point
+
+    @property
     def trouble(self) -> str:
         """Why the last write failed; empty if it did not."""
         return self.failure.message if self._is_failing and self.failure else ""
@@ -168,12 +176,27 @@ class DiskCache:
         """Finish the writes, and evict now what the next writer would."""
         await asyncio.get_running_loop().run_in_executor(self._writer, self._space.look)
 
-    def keep(self, run: CachedRun, hashes: bytes, encrypted: memoryview, written: Callable[[], None]) -> None:
-        """Write verified segments some time. `written` is called once `encrypted` is not needed any more."""
+    def keep(
+        self,
+        run: CachedRun,
+        hashes: bytes,
+        encrypted: memoryview,
+        written: Callable[[], None],
+        pages: tuple[bytes, bytes, bytes] | None = None,
+    ) -> None:
+        """Write verified segments some time. `written` is called once `encrypted` is not needed any more. `pages`: as
+        for `keep_pages`, written again if they were deleted since."""
+
+        def write() -> int:
+            size_bytes = self._files.write(run, hashes, encrypted)
+            if pages and not self._files.has_pages(pages[0]):
+                size_bytes += self._files.write_pages(*pages)
+            return size_bytes
+
         if self._is_closed or self._queued_bytes + len(encrypted) > QUEUE_BYTES:
             written()
             return
-        self._write(len(encrypted), partial(self._files.write, run, hashes, encrypted), lambda _: written())
+        self._write(len(encrypted), write, lambda _: written())
 
     def keep_pages(self, name: bytes, public: bytes, encrypted: bytes) -> None:
         """Write a version's pages, without which its chunks are of no use while the holders are away."""
