@@ -13,6 +13,7 @@ from pathlib import Path
 
 import pytest
 from support.homes import Federation, Home, wait_for
+from support.pools import memory_disk
 
 from collective.chunks.cache_space import LEAST_FREE_BYTES
 from collective.core.sizes import MIB
@@ -132,6 +133,25 @@ def test_warm_fails_when_the_disk_keeps_only_a_part(pair: tuple[Home, Home], pla
         assert "no room for all of /media/film" in refused.err
     finally:
         subprocess.run(["umount", "-l", cache], check=True)
+
+
+def test_warm_leaves_the_disk_below_an_unmounted_cache_alone(pair: tuple[Home, Home], place: Path) -> None:
+    _, bob = pair
+    with memory_disk(cache := bob.path / "cache", 2 * LEAST_FREE_BYTES):
+        mount(bob, place)
+    assert f"not mounted at {cache}" in bob.run("warm", "/media").err
+    assert not list(cache.iterdir())
+
+
+def test_warm_needs_no_page_that_the_catalogue_has(pair: tuple[Home, Home], place: Path, tmp_path: Path) -> None:
+    alice, bob = pair
+    (tmp_path / "song").write_bytes(os.urandom(MIB))
+    alice.ok("put", tmp_path / "song", "/media/song")
+    mount(bob, place)
+    wait_for(lambda: not bob.run("warm", "/media/song").code, "bob to cache the song")
+    for page in (bob.path / "cache").glob("*/pages/*/*"):
+        page.write_bytes(bytes(page.stat().st_size))
+    bob.ok("warm", "/media/song")
 
 
 def test_warm_keeps_a_file_of_zeros_and_names_links(pair: tuple[Home, Home], place: Path, tmp_path: Path) -> None:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import errno
 import os
+import shutil
 import threading
 import time
 from collections.abc import Callable
@@ -79,6 +80,22 @@ async def test_the_first_read_of_a_cached_file_can_be_a_short_one(tmp_path: Path
     await fetcher.cache.open()
     assert await fetcher.open_at_once(world.reference()).read_short(0, 0, memoryview(out))
     assert out == content
+    fetcher.cache.close()
+    await fetcher.close()
+
+
+async def test_a_cache_that_was_deleted_in_use_gets_the_pages_again(tmp_path: Path) -> None:
+    world, cache = World(Parts(), tmp_path), tmp_path / "cache"
+    node = await world.node("alice")
+    await world.put(node, os.urandom(20_000))
+    fetcher = world.fetcher()
+    fetcher.cache = open_cache(cache)
+    for _ in range(2):
+        shutil.rmtree(cache, ignore_errors=True)
+        await world.read_all(fetcher)
+        await fetcher.cache.has_written(0)
+        assert list((cache / PAGES).glob("*/*"))
+    await node.stop()
     fetcher.cache.close()
     await fetcher.close()
 

@@ -14,7 +14,7 @@ from collective.catalog import Reader
 from collective.catalog.queries.copy_totals import copy_totals
 from collective.chunks.cache_space import CacheSpace
 from collective.chunks.file_systems import file_system_id
-from collective.chunks.read_cache import ReadCache
+from collective.chunks.read_cache import ReadCache, write_tag
 from collective.core.address import parse_address
 from collective.core.disk_errors import disk_error
 from collective.core.disk_threads import unless_hung
@@ -27,9 +27,6 @@ from collective.transfer.content.disk_cache import DiskCache
 
 FOLDER = "collective"  # in the folder that was named: other programs' caches may lie beside it
 LEAST_BYTES = 64 * MIB
-TAG = "CACHEDIR.TAG"
-TAG_TEXT = "Signature: 8a477f597d28d172789f06886806bc55\n# Films and files of other homes. It may be deleted.\n"
-"""Backup programs leave such folders out. Source: https://bford.info/cachedir/"""
 
 
 @contextlib.asynccontextmanager
@@ -61,8 +58,7 @@ def _prepare(folder: Path) -> None:
     """Create the cache folder. Raises: Misconfigured if it cannot be used; not for a full disk, which may pass."""
     try:
         folder.mkdir(mode=0o700, parents=True, exist_ok=True)
-        if not (folder / TAG).exists():
-            (folder / TAG).write_text(TAG_TEXT)
+        write_tag(folder)
     except OSError as error:
         failure = disk_error(error, f"the cache cannot be kept in {folder.parent}")
         if isinstance(error, PermissionError):  # others use its parent too

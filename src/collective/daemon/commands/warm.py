@@ -91,6 +91,10 @@ def _cache_of(home: Home) -> tuple[Path, int]:
         raise Misconfigured(
             "no mount of this home has a cache on a disk", "mount with one: collective mount --cache-dir DIR DIRECTORY"
         )
+    if not os.path.ismount(disk := caches[-1].get("mount_point", "/")):  # a mount of an earlier release names none
+        raise Misconfigured(
+            f"the cache's disk is not mounted at {disk}", "mount it; else the disk below would be filled"
+        )
     return Path(caches[-1]["folder"]), int(caches[-1]["limit_bytes"])
 
 

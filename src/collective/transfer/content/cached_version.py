@@ -35,17 +35,22 @@ class CachedVersion:
             return False
         return True
 
-    async def is_whole(self) -> bool:
-        """Whether all its pages and chunks are here."""
+    async def is_whole(self, load_elsewhere: Callable[[int], bool]) -> bool:
+        """Whether all its chunks are here, and all pages that `load_elsewhere` does not find."""
         for index in range(len(self._pages.key_pages)):
-            page = self._pages.known(index) if await self.load_page(index, is_last=True) else None
+            is_loaded = load_elsewhere(index) or await self.load_page(index, is_last=True)
+            page = self._pages.known(index) if is_loaded else None
             if page is None or not await self._cache.has_all(page.chunks):
                 return False
         return True
 
     def keep_page(self, index: int) -> None:
-        if (page := self._pages.known(index)) is not None:
-            self._cache.keep_pages(self._pages.key_pages[index], page.public, page.encrypted)
+        if pages := self._named_pages(index):
+            self._cache.keep_pages(*pages)
+
+    def _named_pages(self, index: int) -> tuple[bytes, bytes, bytes] | None:
+        page = self._pages.known(index)
+        return None if page is None else (self._pages.key_pages[index], page.public, page.encrypted)
 
     async def fill(self, chunk: KnownChunk, first: int, out: memoryview, *, is_last: bool = False) -> int:
         """Write into `out` those of the segments that are here; returns the bit mask of the missing ones."""
@@ -63,7 +68,7 @@ class CachedVersion:
         self.is_empty = False
         self.keep_page(chunk.page_index)
         run = self._run(chunk, first, -(-len(encrypted) // ENCRYPTED_SEGMENT_BYTES))
-        self._cache.keep(run, chunk.hashes, encrypted, written)
+        self._cache.keep(run, chunk.hashes, encrypted, written, self._named_pages(chunk.page_index))
 
     def _run(self, chunk: KnownChunk, first: int, count: int) -> CachedRun:
         """These segments, as the cache names them."""

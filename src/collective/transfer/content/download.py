@@ -306,16 +306,22 @@ class VersionSource:
 
     async def is_local(self) -> bool:
         """Of a fetcher with a disk cache: whether this home holds the version, or the cache has all of it."""
-        return self._cached is None or await self._cached.is_whole()
+        return self._cached is None or await self._cached.is_whole(self._load_from_catalog)
+
+    def _load_from_catalog(self, index: int) -> bool:
+        """Whether this home's catalogue has that page."""
+        public, encrypted = map(
+            self._fetcher.reader.page, (self._layout.pages[index], self._reference.key_pages[index])
+        )
+        if public is None or encrypted is None:
+            return False
+        self._pages.take(index, public, encrypted)
+        return True
 
     async def _fetch_page(self, index: int) -> None:
         """From this home's catalogue, else the disk cache, else a holder."""
         names = [self._layout.pages[index], self._reference.key_pages[index]]
-        public, encrypted = map(self._fetcher.reader.page, names)
-        if public is not None and encrypted is not None:
-            self._pages.take(index, public, encrypted)
-            return
-        if self._cached is not None and await self._cached.load_page(index):
+        if self._load_from_catalog(index) or (self._cached is not None and await self._cached.load_page(index)):
             return
 
         async def ask(holder: Holder) -> list[bytes]:
