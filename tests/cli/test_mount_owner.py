@@ -29,6 +29,7 @@ def test_the_mount_process_gets_the_same_settings(tmp_path: Path, monkeypatch: p
     monkeypatch.setattr(mounts, "mount_in_background", lambda home, *given: asked.append(given))
     monkeypatch.setenv("COLLECTIVE_HOME", str(tmp_path / "home"))
     words = ["--cache-dir=cache", "--umask=027", "--uid=0", "--allow-other", "--merged=/a", "--merged=/b"]
+    words += ["--file-perms=0664", "--dir-perms=775"]
     for directory in (tmp_path, "/"):
         monkeypatch.chdir(directory)
         assert CliRunner().invoke(mounts.mount, [str(tmp_path / "library"), *words]).exit_code == 0

@@ -169,6 +169,14 @@ async def test_attributes_links_and_space(mounted: Mounted, names: MemoryNames) 
         assert await away(os.listxattr, directory / "film") == []
 
 
+async def test_fixed_permissions_replace_the_stored_ones(mounted: Mounted, names: MemoryNames) -> None:
+    names.make_file(b"film", b"")
+    names.make_link(b"link", b"film")
+    async with mounted(file_perms=0o666, dir_perms=0o773, umask=0o002) as directory:
+        modes = [(await away(os.lstat, directory / name)).st_mode for name in ("film", "", "link")]
+    assert modes == [0o100664, 0o040771, 0o120775]
+
+
 async def test_what_is_not_there_and_what_cannot_be_named(mounted: Mounted) -> None:
     async with mounted() as directory:
         assert await errno_of(os.stat, directory / "absent") == errno.ENOENT

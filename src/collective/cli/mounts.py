@@ -87,6 +87,18 @@ def _permission_bits(context: click.Context, parameter: click.Parameter, value: 
     callback=_permission_bits,
     help="Permission bits to hide from all files, in octal: 022 for no writing by others.",
 )
+@click.option(
+    "--file-perms",
+    metavar="BITS",
+    callback=_permission_bits,
+    help="Show all files with these permissions, in octal, instead of the stored ones: 644 lets all users read.",
+)
+@click.option(
+    "--dir-perms",
+    metavar="BITS",
+    callback=_permission_bits,
+    help="Show all folders with these permissions, in octal, instead of the stored ones: 755 lets all users enter.",
+)
 @click.option("--ready-descriptor", type=int, default=-1, hidden=True)
 def mount(
     directory: Path,
@@ -102,6 +114,8 @@ def mount(
     uid: int | None,
     gid: int | None,
     umask: int | None,
+    file_perms: int | None,
+    dir_perms: int | None,
     ready_descriptor: int,
 ) -> None:
     """Show the library as the folder DIRECTORY, and return when it can be used."""
@@ -122,6 +136,8 @@ def mount(
         uid=uid,
         gid=gid,
         umask=umask,
+        file_perms=file_perms,
+        dir_perms=dir_perms,
         merged=tuple(place_of(folder, address) for address in merged),
     )
     if foreground:
@@ -131,7 +147,9 @@ def mount(
         with logging_failure(home.path, "mount"):
             run(run_mounter(home, settings, SystemClock(), ready_descriptor))
     else:
-        options = typed_options(directory=None, cache_dir=settings.cache_folder, umask=f"{umask or 0:o}")
+        bits = {"umask": umask, "file_perms": file_perms, "dir_perms": dir_perms}
+        in_octal = {name: f"{value or 0:o}" for name, value in bits.items()}
+        options = typed_options(directory=None, cache_dir=settings.cache_folder, **in_octal)
         mount_in_background(folder, settings, options)
         where = directory.absolute()
         say(f"The library is at {where}. Unmount it with: collective umount {quote(str(where))}")

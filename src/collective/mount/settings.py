@@ -66,6 +66,12 @@ class MountSettings:
     umask: int | None = None
     """Permission bits that no file or folder is shown with; None: what the names say."""
 
+    file_perms: int | None = None
+    """The permission bits that every regular file is shown with, before `umask`; None: the stored ones."""
+
+    dir_perms: int | None = None
+    """The same for folders."""
+
     uid: int | None = None
     """Everything belongs to this user; None: what the names say."""
 

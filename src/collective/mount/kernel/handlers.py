@@ -118,6 +118,8 @@ class Operations(pyfuse3.Operations):
         self._settings = settings
         self._root_ino = files.root_ino
         self._shown_bits = ~(settings.umask or 0)
+        by_type = {stat.S_IFREG: settings.file_perms, stat.S_IFDIR: settings.dir_perms}
+        self._fixed_modes = {kind: kind | bits for kind, bits in by_type.items() if bits is not None}
 
     @property
     def is_waiting(self) -> bool:
@@ -419,7 +421,8 @@ class Operations(pyfuse3.Operations):
         settings = self._settings
         found.st_ino = KERNEL_ROOT_INO if node.ino == self._root_ino else node.ino
         found.generation = self._files.generations.get(node.ino, 0)
-        found.st_mode = node.mode & self._shown_bits
+        mode = self._fixed_modes.get(stat.S_IFMT(node.mode), node.mode) if self._fixed_modes else node.mode
+        found.st_mode = mode & self._shown_bits
         found.st_nlink = node.link_count
         found.st_uid = node.uid if settings.uid is None else settings.uid
         found.st_gid = node.gid if settings.gid is None else settings.gid
