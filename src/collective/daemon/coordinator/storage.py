@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable, Iterable, Mapping, Set
 from functools import partial
 
@@ -22,6 +23,7 @@ from collective.transfer.deletion.rounds import Deletion
 from collective.transfer.feeds.gossip_driver import GossipDriver
 from collective.transfer.feeds.page_recovery import PageRecovery
 from collective.transfer.nodes.absent_nodes import unregistered_nodes
+from collective.transfer.nodes.free_space import space_on_nodes
 from collective.transfer.nodes.relay import RelayService
 from collective.transfer.nodes.ticket_sessions import NodePolicy
 from collective.transfer.peers.connection_pool import ConnectionPool
@@ -121,7 +123,7 @@ class Storage:
             "EmptyTrash": trash.empty,
             "PurgeMember": purging.purge,
             "ListFilesAt": trash.list_files_at,
-            "Pin": PinService(context.catalog, self.kept_copies).pin,
+            "Pin": PinService(context.catalog, self.kept_copies, self.deletion.note_unpinned, self._free_bytes).pin,
             "DrainNode": self.drain.answer,
         }
 
@@ -138,6 +140,11 @@ class Storage:
 
     def _awaits_node(self) -> bool:
         return bool(unregistered_nodes(self._context.catalog.reader, self._context.nodes))
+
+    def _free_bytes(self) -> float:
+        """Infinite while no node has reported."""
+        free_bytes, total_bytes = space_on_nodes(self._context.nodes.all())
+        return free_bytes if total_bytes else math.inf
 
     def _request_space(self, needed_bytes: int) -> None:
         self.deletion.request_space()

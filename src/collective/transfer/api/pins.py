@@ -3,12 +3,16 @@
 from __future__ import annotations
 
 import asyncio
+import math
+from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 
 from collective.catalog import Catalog, Node
 from collective.catalog.retention import pins
 from collective.catalog.retention.popular import popular_files
+from collective.catalog.retention.surplus_copies import Version
 from collective.core.errors import NotFound, Refused
+from collective.core.sizes import format_size
 from collective.net.methods import Caller
 from collective.transfer.api.control import owner_named
 from collective.transfer.replicas.kept_copies import KeptCopies
@@ -17,10 +21,12 @@ from collective.wire import control_pb2
 
 @dataclass(frozen=True)
 class PinService:
-    """Stores pins; `kept` fetches the pinned files."""
+    """Stores pins; `kept` fetches the pinned files. `on_unpinned` gets the copies that were here for a pin alone."""
 
     catalog: Catalog
     kept: KeptCopies
+    on_unpinned: Callable[[set[Version]], None] = lambda versions: None
+    free_bytes: Callable[[], float] = lambda: math.inf
 
     async def pin(self, caller: Caller, request: control_pb2.PinRequest) -> control_pb2.PinReply:
         """Pin a path, or with `undo` no longer; without one only list them. Raises: NotFound, Refused."""
@@ -28,10 +34,28 @@ class PinService:
             owner = owner_named(self.catalog.reader, request.owner)
             if not request.undo:
                 await self.catalog.change(pins.pin, await asyncio.to_thread(self._node, request.path, owner))
-            elif not await self.catalog.change(pins.unpin, await asyncio.to_thread(self._pinned, request.path, owner)):
-                raise NotFound("this path itself is not pinned", "`collective pin` lists those that are")
+            else:
+                await self._unpin(request.path, owner)
             self.kept.pins_changed.set()
-        return await asyncio.to_thread(self._list)
+        return await asyncio.to_thread(self._list, self.free_bytes())
+
+    async def _unpin(self, path: bytes, owner: str | None) -> None:
+        before = await asyncio.to_thread(pins.pinned, self.catalog.writer)
+        if not await self.catalog.change(pins.unpin, await asyncio.to_thread(self._pinned, path, owner)):
+            raise NotFound("this path itself is not pinned", "`collective pin` lists those that are")
+        self.on_unpinned(await asyncio.to_thread(self._unpinned_versions, before))
+
+    def _unpinned_versions(self, before: Iterable[pins.Pinned]) -> set[Version]:
+        """Of the pins that have ended since, without those that the owner has placed here."""
+        reader, writer = self.catalog.reader, self.catalog.writer
+        staying = {(one.store.feed_id, one.number) for one in pins.pinned(writer)}
+        return {
+            (one.store.feed_id, version_id)
+            for one in before
+            if (one.store.feed_id, one.number) not in staying
+            for version_id, _ in pins.pinned_versions(writer, one)
+            if reader.own_domain not in reader.placed_members(one.store.feed_id, version_id)
+        }
 
     def _node(self, path: bytes, owner: str | None) -> Node:
         try:
@@ -53,7 +77,7 @@ class PinService:
                     return one
             raise
 
-    def _list(self) -> control_pb2.PinReply:
+    def _list(self, free_bytes: float) -> control_pb2.PinReply:
         reply, now = control_pb2.PinReply(), self.catalog.clock.wall()
         for one in pins.pinned(self.catalog.writer):
             # `readable` is false also while a new key is on its way
@@ -67,6 +91,8 @@ class PinService:
                 row.missing_files += 1
                 row.missing_bytes += size_bytes
                 row.reason = row.reason or self.kept.reasons.get(version_id, "")
+            if row.missing_bytes > free_bytes and not row.reason:
+                row.reason = f"this home has only {format_size(int(free_bytes))} free, and the pin will fill it"
         by_store: dict[bytes, control_pb2.PinnedPath] = {}
         for file in popular_files(self.catalog.writer):
             if file.is_here and not file.is_placed:

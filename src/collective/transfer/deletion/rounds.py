@@ -69,6 +69,7 @@ class Deletion:
     held_back_bytes: int = 0  # encrypted bytes that the last round kept for …
     held_back_for: tuple[str, ...] = ()  # … owners whose lists of chunks are missing, or who await their entries
     lost_lists: list[Version] = field(default_factory=list)  # own versions that stopped or limited the last round
+    _unpinned: set[Version] = field(default_factory=set)  # since the start, and not given up yet
     _waited_for: str = ""  # why a round last did not begin
     _noted_at: float = math.nan  # monotonic seconds
     _next_at: float = math.inf  # a round that is due before its day
@@ -139,6 +140,11 @@ class Deletion:
         if self.catalog.clock.monotonic() >= self._full_until:
             self._full_until = self.catalog.clock.monotonic() + LEAST_SECONDS
             self.soon()
+
+    def note_unpinned(self, versions: Set[Version]) -> None:
+        """These copies were here for a pin alone, so they go without the week's delay."""
+        self._unpinned |= versions
+        self.soon()
 
     def soon(self) -> None:
         """Something was released: look at the nodes before the day is over; at once when one is nearly full."""
@@ -258,7 +264,9 @@ class Deletion:
                 staying = await self.catalog.change(give_up, part, self.in_step())
                 self._has_kept_surplus |= bool(staying)
                 # nobody asked for these copies; or others showed the same bytes (transfer/replicas/overflow)
-                at_once = {one for one in part if one in unpopular or one[0] in own} - {*staying}
+                at_once = {one for one in part if one in unpopular or one in self._unpinned or one[0] in own}
+                at_once -= {*staying}
+                self._unpinned -= at_once
                 found.listed |= await asyncio.to_thread(unneeded.chunks_of, self.catalog.writer, at_once)
                 await asyncio.to_thread(unneeded.keep_chunks, self.catalog.writer, chunks, staying)
                 self.catalog.notifier.notify()

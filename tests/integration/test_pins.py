@@ -1,0 +1,32 @@
+"""A pin that is larger than the home's storage."""
+
+from __future__ import annotations
+
+import os
+from pathlib import Path
+
+import pytest
+from support.homes import Federation, wait_for
+
+
+@pytest.mark.long
+def test_a_home_that_a_pin_has_filled_takes_its_own_files_after_unpin(federation: Federation, tmp_path: Path) -> None:
+    alice = federation.found("alice")
+    alice.start()
+    bob = federation.join("bob", storage="20MB")
+    bob.start()
+    federation.connected()
+    (films := tmp_path / "films").mkdir()
+    for name in "abcd":
+        (films / name).write_bytes(os.urandom(6_000_000))
+    for home, path in ((alice, "/media"), (bob, "/own")):
+        home.ok("datastore", "create", path, "--replicas", "1")
+    alice.ok("put", films, "/media/films")
+    alice.ok("datastore", "grant", "/media", "read", "bob@media.collective")
+    wait_for(lambda: len(bob.run("ls", "/media/films").out.split()) == 4, "bob to see the films")
+    assert "the pin will fill it" in bob.ok("pin", "/media/films").out
+    wait_for(lambda: "the storage is full" in bob.ok("pin").out, "the pin to fill the home")
+    (tmp_path / "own").write_bytes(os.urandom(6_000_000))
+    assert bob.run("put", tmp_path / "own", "/own/file").code
+    bob.ok("unpin", "/media/films")
+    wait_for(lambda: not bob.run("put", tmp_path / "own", "/own/file").code, "the space to come back", 60)
