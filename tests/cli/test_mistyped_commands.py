@@ -38,6 +38,12 @@ def test_a_storage_node_before_it_is_enrolled(tmp_path: Path) -> None:
     assert other.message == "this machine is enrolled as node-02@alice.media.collective, not as node-03"
 
 
+def test_a_client_does_not_start_as_a_storage_node(tmp_path: Path) -> None:
+    (tmp_path / "client").write_text("ssd\n")
+    words = ["--home", str(tmp_path), "node", "--name", "ssd", "--storage", "1GB"]
+    assert "--type node" in CliRunner().invoke(collective, words).exception.hint
+
+
 def test_an_invite_before_the_coordinator_runs(tmp_path: Path) -> None:
     """It is made, and cannot be used yet."""
     home = ["--home", str(tmp_path / "home")]

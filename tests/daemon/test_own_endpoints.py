@@ -81,3 +81,8 @@ def test_one_port_is_published_unless_the_data_port_was_moved(data_port: int, pu
 def test_a_guest_keeps_the_forwarded_port_for_calls(asked: int, reported: int, calls: int) -> None:
     inside = Endpoint(grpc="192.168.1.10:8001", lane=f"192.168.1.10:{reported}")
     assert place_as_endpoint(f"192.0.2.1:{asked}", [inside]).grpc == f"192.0.2.1:{calls}"
+
+
+def test_a_guest_that_was_answered_at_the_call_port_keeps_it_for_calls() -> None:
+    inside = Endpoint(grpc="192.168.1.10:9001", lane="192.168.1.10:9002")
+    assert place_as_endpoint("192.0.2.1:9001", [inside]).grpc == "192.0.2.1:9001"

@@ -203,6 +203,11 @@ def _default_name(home: HomeFolder) -> str:
 
 def _check_enrolled(home: HomeFolder, name: str, enrolled_as: str) -> None:
     """Raises: Misconfigured where this machine has no certificate of that name."""
+    if name == home.client_name:
+        raise Misconfigured(
+            f"{name} is enrolled as a client, which stores nothing",
+            "enrol this machine as a node too. At the coordinator: collective enroll token --as NAME --type node",
+        )
     if (home.identity / f"{name}.crt").exists():
         return
     if enrolled_as:

@@ -191,7 +191,9 @@ def place_as_endpoint(place: str, reported: Sequence[feed_pb2.Endpoint]) -> feed
     """The endpoint of a home that answered a caller without a certificate at `place`. One that `reported` two ports may
     run an earlier release, which takes gRPC calls at the port before."""
     host, port = parse_host_port(place, DEFAULT_PORT + 1)
-    has_one_port = port == DEFAULT_PORT or any(end.lane == end.grpc for end in reported)
+    has_one_port = port == DEFAULT_PORT or any(
+        end.lane == end.grpc or end.grpc.endswith(f":{port}") for end in reported
+    )
     grpc = join_host_port(host, port if has_one_port else port - 1)
     return feed_pb2.Endpoint(type="direct", grpc=grpc, lane=join_host_port(host, port))
 
