@@ -100,6 +100,7 @@ def test_both_homes_say_what_a_removal_leaves(federation: Federation, tmp_path: 
     )
     wait_for(lambda: "this home was removed" in bob.run("status").out, "bob's status to say so")
     assert "nothing changes at other homes" in bob.ok("datastore", "revoke", "/bobs", "alice@media.collective").err
+    assert "kept here alone: this home was removed" in bob.run("put", tmp_path / "film", "/far/new").err
     refused = bob.run("get", "/far/film", tmp_path / "got")
     assert (refused.code, "was removed" in refused.err) == (1, True)
 

@@ -181,6 +181,8 @@ async def test_a_grant_that_has_expired_is_not_listed(members: World, monkeypatc
     assert len(commands.info(store).grants) == 1
     monkeypatch.setattr(type(commands.catalog.clock), "wall", lambda _: end + 1)
     assert not commands.info(store).grants
+    with pytest.raises(Refused, match="has passed"):  # as from a client whose clock is behind
+        await grants_of(commands).grant(HERE, request)
 
 
 @pytest.mark.parametrize(

@@ -97,6 +97,7 @@ class CoordinatorServices:
         self.rollback_recovery = RollbackRecovery(catalog, self.taker, coordinators)
         self.superseded_sender = SupersededSender(catalog, coordinators)
         self.writing = build_writing(context, self.gossip.life)
+        self.writing.outbox_sender.shut_out = self._shut_out
         self.storage = Storage(
             context, self.gossip, self.snapshots.pages, lambda: unsent_bases(self.writing.leases, context.home.mounts)
         )
@@ -115,13 +116,18 @@ class CoordinatorServices:
         refusing = who_replaced(self.context.own.member_domain, self.gossip.states(with_lag=False))
         return [f"{replaced_words(refusing)}; {REPLACED_MEND}"] if refusing else []
 
+    def _shut_out(self) -> str:
+        """Why the other homes refuse this one; "" if they do not."""
+        finding = shut_out_finding(self.context.catalog.reader, self.gossip.states(with_lag=False))
+        return finding.message if finding else ""
+
     def _noting_shut_out(self, handler: Handler) -> Handler:
         """For a change of rights, whose reply has notes: the user must not believe that it holds elsewhere."""
 
         async def handle(caller: Caller, request: Any) -> Any:
             reply = await handler(caller, request)
-            if finding := shut_out_finding(self.context.catalog.reader, self.gossip.states(with_lag=False)):
-                reply.notes.append(f"{finding.message}: nothing changes at other homes, which keep their rights")
+            if reason := self._shut_out():
+                reply.notes.append(f"{reason}: nothing changes at other homes, which keep their rights")
             return reply
 
         return handle

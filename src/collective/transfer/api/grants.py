@@ -22,6 +22,7 @@ from collective.core.address import (
     parse_pattern,
     path_and_owner,
 )
+from collective.core.clock import SKEW_HINT
 from collective.core.errors import NotFound, Refused, Unreachable
 from collective.net.calls import PING, SHARE_RIGHTS, UNSHARE_RIGHTS
 from collective.net.methods import Caller
@@ -147,6 +148,8 @@ class GrantService:
         return reply
 
     async def _grant(self, caller: Caller, request: control_pb2.GrantRightsRequest) -> control_pb2.GrantRightsReply:
+        if 0 < request.valid_until_milliseconds <= self.catalog.clock.wall() * 1000:
+            raise Refused("that time has passed by the owner's clock", f"compare the two clocks, and {SKEW_HINT}")
         notes = []
 
         def grant(writer: FeedWriter) -> feed_pb2.Grant:

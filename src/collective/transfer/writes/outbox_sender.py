@@ -98,12 +98,13 @@ class QueuedChanges:
 class OutboxSender:
     """Sends queued changes. `reachable` returns 0 for a member that cannot be reached, else a number that differs after
     each absence: after one, changes whose entry never arrived are sent again. `commit_own`, set by the caller, takes
-    changes to an own DataStore (compare-and-set or not)."""
+    changes to an own DataStore (compare-and-set or not); `shut_out` says why the other homes refuse this one, if so."""
 
     catalog: Catalog
     coordinators: PeerCalls
     reachable: Callable[[str], int]
     commit_own: CommitOwn | None = None
+    shut_out: Callable[[], str] = str
     _queues: dict[bytes, _Queue] = field(default_factory=lambda: defaultdict(_Queue))
     _sending: TasksByKey[bytes, None] = field(default_factory=TasksByKey)
     _noting: Tasks = field(default_factory=Tasks)
@@ -349,6 +350,8 @@ class OutboxSender:
                 return "kept here alone: the other homes follow another machine"
             remedy = rollback_check.mend(self.catalog.writer)
             return f"this home's database is being recovered: kept here, and signed afterwards ({remedy})"
+        if not self.life(store) and (reason := self.shut_out()):
+            return f"kept here alone: {reason}"
         if self._queues[store.feed_id].is_declined:
             return f"{store.owner}, who owns it, cannot accept changes now: kept here, and sent when it can"
         return f"{store.owner}, who owns it, has not answered yet: kept here, and sent when it does"
