@@ -268,6 +268,13 @@ def test_one_source_never_replaces_another(library: Library, source: Path) -> No
     assert all(path.exists() for path in twice)
 
 
+def test_a_move_names_the_file_that_it_replaces(library: Library, source: Path) -> None:
+    for content in ("one camera", "the other camera"):
+        (source / "IMG_1.jpg").write_text(content)
+        moved = library.run("put", "--move", source / "IMG_1.jpg", "/media/")
+        assert ("replaced a file of the same name" in moved.stderr) == ("other" in content)
+
+
 def test_a_source_that_is_missing_keeps_no_other_back(library: Library, source: Path) -> None:
     """Nor does it spoil the one JSON object. What a move has to leave is a failure."""
     for name in ("one", "two", "open"):
@@ -681,6 +688,7 @@ def test_a_move_from_a_share_leaves_what_may_be_the_librarys_own(
     (tmp_path / "mounts").write_text(f"9 1 {os.major(device)}:{os.minor(device)} / /mnt rw - {kind} nas:/x rw\n")
     monkeypatch.setattr(local_tree, "MOUNT_TABLE", tmp_path / "mounts")
     monkeypatch.setattr(source_removal, "PROBE_SECONDS", 0.02)
+    monkeypatch.setattr(source_removal, "QUIET_SECONDS", 0.1)
     find, probes = JoinedTree.find, []
 
     def with_probes(tree: JoinedTree, path: bytes, owner: str | None = None) -> object:

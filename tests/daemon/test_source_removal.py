@@ -53,6 +53,20 @@ def test_only_what_is_as_it_was_read_goes(files: dict[str, LocalFile]) -> None:
     assert len(left_out.notes()) == 2
 
 
+def test_new_files_are_waited_for_where_no_lease_tells_of_writers(
+    files: dict[str, LocalFile], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def dated(ahead_seconds: float) -> list[LocalFile]:
+        os.utime(files["written"].source, (0, time.time() + ahead_seconds))
+        return [files["link"], replace(files["written"], status=files["written"].source.stat())]
+
+    removal = SourceRemoval(LeftOut())
+    assert removal.seconds_until_quiet(files.values()) == 0
+    monkeypatch.setattr(source_removal.fcntl, "fcntl", Mock(side_effect=PermissionError))  # another user's
+    waits = [removal.seconds_until_quiet(dated(seconds)) for seconds in (-3600, -20, 3600)]
+    assert waits == pytest.approx([0, 10, 30], abs=4)
+
+
 def test_a_file_on_a_mount_of_the_library_stays(files: dict[str, LocalFile], monkeypatch: pytest.MonkeyPatch) -> None:
     """There it is the very file that was stored."""
     monkeypatch.setattr(source_removal, "library_devices", lambda: {files["still"].status.st_dev})

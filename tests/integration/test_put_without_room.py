@@ -32,6 +32,21 @@ def test_files_that_fit_are_stored(federation: Federation, tmp_path: Path, stora
     assert last.exists()
 
 
+def test_a_move_that_ends_early_says_what_it_has_removed(federation: Federation, tmp_path: Path) -> None:
+    alice = federation.found(storage="25MB")
+    alice.start()
+    alice.ok("datastore", "create", "/media", "--replicas", "1")
+    for folder in ("album", "seeded"):
+        (tmp_path / folder).mkdir()
+    for number in range(40):
+        (tmp_path / f"album/{number}").write_bytes(os.urandom(900_000))
+        os.link(tmp_path / f"album/{number}", tmp_path / f"seeded/{number}")
+    said = alice.run("put", "--move", tmp_path / "album", "/media/").err
+    count = 40 - len(os.listdir(tmp_path / "album"))
+    assert f"removed here so far: {count} files" in said
+    assert f"keep the space of {count} in use" in said
+
+
 def test_of_equally_large_files_those_that_fit_are_stored(federation: Federation, tmp_path: Path) -> None:
     alice = federation.found()
     alice.start()

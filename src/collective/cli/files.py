@@ -109,7 +109,7 @@ def put(
     _check_names(sources)
     timeout = min(max(timeout, 0.0), LONGEST_WAIT_SECONDS)
     check_number("--timeout", timeout)
-    options = PutOptions(level, timeout, move, skip_unchanged, exact)
+    options = PutOptions(level, timeout, move, skip_unchanged, exact, _note_waiting, note)
     folder, owner = path_and_owner(address, home.known_domains())
     flush = partial(flush_before_put, home, owner)
     results: list[PutResult] = []
@@ -125,7 +125,7 @@ def put(
             continue
         try:
             with _progress_bar(source.name, quiet) as advance:
-                result = run(put_path(home, source, path, owner, options, advance, SystemClock(), flush, _note_waiting))
+                result = run(put_path(home, source, path, owner, options, advance, SystemClock(), flush))
             results.append(result)
             if not wants_json():
                 _print_put(result)
@@ -145,10 +145,10 @@ def put(
         raise last
 
 
-def _note_waiting() -> None:
+def _note_waiting(reason: str) -> None:
     """At a terminal only: cron would mail it."""
     if sys.stderr.isatty():
-        note("all is stored in this home; waiting until a second home has it. After Ctrl-C the copying goes on")
+        note(reason)
 
 
 @cache  # once for each member
@@ -310,7 +310,7 @@ def _gap(result: GetResult, unsent_reason: str) -> Unreachable | None:
     """Why the destination may lack something although no file failed."""
     if result.is_partial:
         return Unreachable(
-            "this home's library is still coming back from the other homes: the folder has more files",
+            "this home's library is still coming back from the other homes: the folder may have more files",
             "run the same command again when `collective status` does not speak of it any more",
         )
     if unsent_reason:

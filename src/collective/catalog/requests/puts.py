@@ -54,7 +54,8 @@ def plan_put(
         _put_folder(plan, names, request)
         return
     if not names:
-        raise Conflict(f"{shown_path(request.path)} is a DataStore, not a file")
+        hint = f"to put it inside write {shown_path(request.path, request.owner)}/"
+        raise Conflict(f"{shown_path(request.path)} is a DataStore, not a file", hint)
     parent, name = plan.directory(names[:-1], make=request.make_parents), names[-1]
     existing = plan.child(parent, name)
     if existing is not None and existing.is_directory:

@@ -290,6 +290,11 @@ def share_devices() -> set[int]:
     return {one.device_number for one in mounts if not os.major(one.device_number) and one.kind not in LOCAL_KINDS}
 
 
+def pool_devices() -> set[int]:
+    """The device numbers of mergerfs pools."""
+    return {one.device_number for one in read_mount_table(MOUNT_TABLE) if one.kind == "fuse.mergerfs"}
+
+
 def with_views(devices: set[int], or_around: Sequence[Path] = ()) -> set[int]:
     """`devices`, plus the mergerfs and bindfs mounts of folders on them, or above one of `or_around`: both show the
     same files."""

@@ -34,7 +34,7 @@ from collective.core.errors import (
     moved_error,
 )
 from collective.core.layout import INLINE_LIMIT_BYTES
-from collective.core.sizes import MIB
+from collective.core.sizes import MIB, format_count
 from collective.core.spool import Spool
 from collective.daemon.commands.control import new_commit, open_control
 from collective.daemon.commands.local_tree import (
@@ -70,6 +70,9 @@ BATCH_FILES = 64  # small files; one batch is encrypted while another is sent
 SHORT_WAIT_SECONDS = 1.0  # for a second copy, once one portion has timed out: there may be thousands more
 LONG_WAIT_SECONDS = 5.0  # for a second copy; then the command says what it waits for
 DIRTY_SECONDS = 600.0  # older files need no flush: Linux writes a dirty page back after 30 s by default
+AWAITS_COPY = "all is stored in this home; waiting until a second home has it. After Ctrl-C the copying goes on"
+AWAITS_WRITERS = "some files are new, and another user or machine may still be writing them; waiting half a minute"
+REPLACED = "replaced a file of the same name, which `collective versions` or the trash keeps for a while"
 LEAST_SKIPPED_BYTES = MIB  # if a smaller file does not fit, the DataStore is full and the run ends
 AFTER_REFUSAL = "once the cause has ended: collective pending --retry; `collective pending` lists what is kept here"
 
@@ -89,6 +92,8 @@ class PutOptions:
     move: bool = False  # remove each source once it is stored
     skip_unchanged: bool = False  # do not read a file that has the size and mtime of the stored one
     exact: bool = False  # also store changes of type, split hard links and removed extended attributes
+    on_long_wait: Callable[[str], None] = lambda reason: None
+    on_stopped: Callable[[str], None] = lambda note: None  # a move ends early, and has removed files
     refused: dict[bytes, tuple[int, Full]] = field(default_factory=dict)
     """Filled by the run, for all its sources: by DataStore, the growth in bytes that did not fit, and why."""
     removed_links: RemovedLinks = field(default_factory=RemovedLinks)  # likewise
@@ -124,6 +129,7 @@ class PutResult:
     kept: int = 0
     notes: list[str] = field(default_factory=list)
     left_out: LeftOut = field(default_factory=LeftOut)
+    replaced: LeftOut = field(default_factory=LeftOut)  # by a move; goes into `notes`
     failures: Failures = field(default_factory=Failures)
     _has_noted_acl: bool = False
     _has_noted_unlisted: bool = False
@@ -186,11 +192,9 @@ async def put_path(
     advance: Advance,
     clock: Clock,
     flush_mounts: Callable[[CoordinatorCalls, Iterable[bytes]], Awaitable[None]],
-    on_long_wait: Callable[[], None],
 ) -> PutResult:
     """Store a file, or a folder with everything below.
-    `flush_mounts` waits for what mounts have not sent at the paths that will be written. `on_long_wait` is called
-    when all is stored here and a second home keeps the command waiting.
+    `flush_mounts` waits for what mounts have not sent at the paths that will be written.
 
     A file that cannot be stored does not keep the others of its folder from it. Raises: NotFound, Refused, Conflict,
     Full, Unreachable.
@@ -219,11 +223,17 @@ async def put_path(
             parts, existing = _by_datastore(side, files, owner)
         finally:  # a rename may be why a path lies in no DataStore
             _check_destinations(files, options.destinations, _places(side.reader, owner))
-        for store, part in parts:
-            put = _Put(control, side, store, owner, options, result, progress, removal, level_timeout_seconds)
-            if options.exact and store.readable:
-                await put.prepare_exact(file for file in part if file.path != path)
-            stored += await put.run(part)
+        try:
+            for store, part in parts:
+                put = _Put(control, side, store, owner, options, result, progress, removal, level_timeout_seconds)
+                if options.exact and store.readable:
+                    await put.prepare_exact(file for file in part if file.path != path)
+                stored += await put.run(part)
+        except BaseException:
+            if removal is not None and removal.removed:
+                options.on_stopped("; ".join([_moved_so_far(removal), *result.replaced.notes()]))
+            raise
+        result.notes += result.replaced.notes()
         if removal is not None:
             await asyncio.to_thread(removal.remove_folders, existing)
             result.removed, result.kept = removal.removed, removal.kept
@@ -236,7 +246,7 @@ async def put_path(
             level_timeout_seconds = 0.0  # no second home can take it now
         if result.kept:
             level_timeout_seconds = min(level_timeout_seconds, SHORT_WAIT_SECONDS)  # it was waited for
-        reminder = asyncio.get_running_loop().call_later(LONG_WAIT_SECONDS, on_long_wait)
+        reminder = asyncio.get_running_loop().call_later(LONG_WAIT_SECONDS, options.on_long_wait, AWAITS_COPY)
         try:
             await _await_level(control, stored, level_timeout_seconds, result)
         finally:
@@ -244,6 +254,13 @@ async def put_path(
         result.level_seconds = clock.monotonic() - began
         await asyncio.to_thread(_add_late_answers, side.reader, stored, began_nanoseconds, result)
     return result
+
+
+def _moved_so_far(removal: SourceRemoval) -> str:
+    words = f"stored and removed here so far: {format_count(removal.removed, 'file')}; the same command goes on"
+    if removal.still_linked:
+        words += f". Hard links outside the folder keep the space of {removal.still_linked} in use"
+    return words
 
 
 def _add_late_answers(reader: Reader, stored: list[_CommittedBatch], began_nanoseconds: int, result: PutResult) -> None:
@@ -349,6 +366,7 @@ class _Put:
     _errors: dict[bytes, CollectiveError] = field(default_factory=dict)  # by path in the library
     _linked: set[bytes] = field(default_factory=set)  # the paths of files that get hard links
     _unsafe: set[bytes] = field(default_factory=set)  # those of them that may lie on a failed node
+    _replacing: set[bytes] = field(default_factory=set)  # paths at which a move finds another file
     _split: set[bytes] = field(default_factory=set)  # paths whose stored hard link is to be broken
 
     async def prepare_exact(self, files: Iterable[LocalFile]) -> None:
@@ -553,6 +571,9 @@ class _Put:
                 "rename or remove that folder with `collective mv` or `collective rm -r`, and put it again"
                 + ("" if self.options.exact else "; or see --exact in `collective put --help`"),
             )
+        stamp = (existing.size_bytes, existing.mtime_ns) if existing and stat.S_ISREG(existing.mode) else None
+        if self.options.move and stamp not in (None, (file.size_bytes, put.mtime_nanoseconds)):
+            self._replacing.add(file.path)
         if file.has_content:
             if existing is not None:
                 put.expected_inode, put.expected_version_id = existing.number, existing.version_id or b""
@@ -636,6 +657,9 @@ class _Put:
         self.result.unread_files += sum(one.is_unread for one in files)
         self.result.notes += reply.notes
         self.result.refused_by_members |= reply.refused_by_members
+        for one in ready:
+            if one.file.path in self._replacing:
+                self.result.replaced.add(REPLACED, one.file.source)
         if self.removal is not None:
             await self._remove_sources(self.removal, ready, reply)
 
@@ -659,6 +683,9 @@ class _Put:
         if reply.staged:
             removal.keep(files, "its new owner has not taken it yet")
             return
+        if (seconds := await asyncio.to_thread(removal.seconds_until_quiet, files)) > LONG_WAIT_SECONDS:
+            self.options.on_long_wait(AWAITS_WRITERS)
+        await asyncio.sleep(seconds)
         reached = PutResult(asked=self.result.asked, insists=self.result.insists)
         await _await_level(self.control, self._stored[-1:], self.level_timeout_seconds, reached)
         if reached.asked == "two" != reached.level:

@@ -4,6 +4,7 @@ committed -> stored at the requested level -> unchanged since it was read -> del
 
 After a kill at any moment each file is in at least one of the two places, and the same command resumes. A file that was
 changed, or that a program has open for writing, is kept. So is one that may be the library's own, seen through a share.
+Where the kernel does not tell of writers, a file must first have been unchanged for a while.
 The first name of a file with hard links is deleted last: the next run needs it to link the others to.
 """
 
@@ -17,14 +18,15 @@ import signal
 import stat
 import time
 from collections import Counter
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from contextlib import contextmanager, suppress
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence, Set
+from contextlib import ExitStack, contextmanager, suppress
 from itertools import pairwise
 from pathlib import Path
 from shlex import quote
 
 from collective.core.bounded_map import BoundedMap
 from collective.core.errors import Refused
+from collective.core.pools import paths_on_branches
 from collective.daemon.commands.local_tree import (
     STORAGE,
     LocalFile,
@@ -33,12 +35,14 @@ from collective.daemon.commands.local_tree import (
     library_devices,
     library_mountpoints,
     part_of_a_home,
+    pool_devices,
     share_devices,
     with_views,
 )
 from collective.daemon.commands.many_files import LeftOut
 
 PROBE_SECONDS = 10.0  # a change at another home's mount shows here within two seconds
+QUIET_SECONDS = 30.0  # without a change, for a file whose writers are not known
 LINKED_FILES_AT_MOST = 200_000  # of which names were removed; past that, the further names wait for the next run
 SAME_MOMENT_NS = 1_000_000_000  # some file systems keep whole seconds
 
@@ -70,11 +74,14 @@ class RemovedLinks:
 
 
 class SourceRemoval:
-    """Removes what was stored. `removed` and `kept` count files and links; why some stay is listed in `left_out`."""
+    """Removes what was stored. `removed` and `kept` count files and links; why some stay is listed in `left_out`.
+    `still_linked` counts removed files that have another name elsewhere."""
 
     def __init__(self, left_out: LeftOut, links: RemovedLinks | None = None) -> None:
         self._left_out = left_out
         self._libraries = with_views(library_devices())
+        self._views = share_devices() | pool_devices()
+        self._listed_at = time.time()
         self._folders: set[Path] = set()  # that the library has
         self._spared: set[Path] = set()
         self._unstored_links: Counter[bytes] = Counter()  # by the path of the file's first name
@@ -82,6 +89,7 @@ class SourceRemoval:
         self._links = links or RemovedLinks()
         self.removed = 0
         self.kept = 0
+        self.still_linked = 0
 
     def expect(self, files: Iterable[LocalFile]) -> None:
         """Count the hard links among files that are about to be stored."""
@@ -105,6 +113,17 @@ class SourceRemoval:
         }
         apart = _apart_from_library(folders, is_in_library)
         self._spared = {file.source for file in unverified if file.source.parent not in apart}
+
+    def seconds_until_quiet(self, files: Iterable[LocalFile]) -> float:
+        """How long to wait before `remove`, so that a writer whom the kernel does not report changes its file first."""
+        seconds, now = 0.0, time.time()
+        for file in files:
+            left = min(file.status.st_mtime, self._listed_at) + QUIET_SECONDS - now
+            if left > seconds and file.source not in self._spared and file.status.st_dev not in self._libraries:
+                with suppress(OSError), self._read_leases(file) as has_writer:
+                    if has_writer is None:
+                        seconds = min(left, QUIET_SECONDS)
+        return seconds
 
     def remove(self, files: Iterable[LocalFile]) -> None:
         """Files and links that the library has. Folders stay until `remove_folders`."""
@@ -167,8 +186,8 @@ class SourceRemoval:
             return "it lies in the library itself"
         if file.source in self._spared:
             return "this network or FUSE mount may show the library itself (only if it does not, remove it yourself)"
-        with _read_lease(file) as has_no_writer:
-            if not has_no_writer:
+        with self._read_leases(file) as has_writer:
+            if has_writer:
                 return "a program has it open for writing"
             status, listed = os.lstat(file.source), file.status
             # tag editors and encrypted containers change only the ctime
@@ -178,7 +197,23 @@ class SourceRemoval:
             os.unlink(file.source)
             if status.st_nlink > 1:
                 self._links.note(listed, file.source.parent)
+                self.still_linked += not file.same_file  # the first name goes last
         return ""
+
+    @contextmanager
+    def _read_leases(self, file: LocalFile) -> Iterator[bool | None]:
+        """As `_read_lease`, also on the disks of a pool: programs write there directly too."""
+        if not stat.S_ISREG(file.status.st_mode):
+            yield False
+            return
+        with ExitStack() as stack:
+            has_writer = stack.enter_context(_read_lease(file.source, self._views))
+            if file.status.st_dev in self._views and not has_writer:
+                with suppress(OSError):
+                    places = paths_on_branches(file.source)
+                    found = {stack.enter_context(_read_lease(place, self._views)) for place in places}
+                    has_writer = any(found) or (False if found == {False} else None)
+            yield has_writer
 
 
 def _apart_from_library(folders: Mapping[Path, bytes], is_in_library: Callable[[bytes], bool]) -> set[Path]:
@@ -202,25 +237,21 @@ def _apart_from_library(folders: Mapping[Path, bytes], is_in_library: Callable[[
 
 
 @contextmanager
-def _read_lease(file: LocalFile) -> Iterator[bool]:
-    """Hold a read lease, which keeps writers from opening the file, if its file system has leases. Yields False if a
-    program has the file open for writing.
+def _read_lease(path: Path, views: Set[int]) -> Iterator[bool | None]:
+    """Hold a read lease, which keeps writers from opening the file. Yields whether a program has it open for writing;
+    None if that is not known: it belongs to another user, or may be written by another way than `views` shows.
 
     Source: fcntl(2), F_SETLEASE. A lease break is signalled by SIGURG, which is ignored by default.
     """
-    if not stat.S_ISREG(file.status.st_mode):
-        yield True
-        return
-    descriptor = os.open(file.source, os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK | os.O_CLOEXEC)
+    descriptor = os.open(path, os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK | os.O_CLOEXEC)
     try:
         try:
             fcntl.fcntl(descriptor, fcntl.F_SETSIG, signal.SIGURG)
             fcntl.fcntl(descriptor, fcntl.F_SETLEASE, fcntl.F_RDLCK)
-        except OSError as error:  # others: no leases here, or another user's file
-            if error.errno in (errno.EAGAIN, errno.EBUSY):
-                yield False
-                return
-        yield True
+            has_writer = None if os.fstat(descriptor).st_dev in views else False
+        except OSError as error:
+            has_writer = True if error.errno in (errno.EAGAIN, errno.EBUSY) else None
+        yield has_writer
     finally:
         os.close(descriptor)
 

@@ -84,7 +84,7 @@ class PathChangeService:
         owner = owner_named(self.catalog.reader, request.owner)
         store, rest = self.catalog.reader.tree.datastore_at(request.path, owner)
         if not rest:
-            raise Conflict(f"{path_text(request.path)} is a DataStore, not a file")
+            raise Conflict(f"{path_text(request.path)} is a DataStore, not a file", "to put it inside, add a /")
         store = await self._sync_once(store)
         _check_has_owner(store)
         self._check_may_write(store, rest)
