@@ -53,6 +53,14 @@ def test_a_home_is_refused_through_a_pool_while_only_its_mount_runs(alice: Home,
         assert "another path to the running" in Home(pool / alice.path.name, "alice").run("ls", timeout=30).err
 
 
+def test_a_move_from_a_pool_leaves_a_file_that_is_written_on_its_disk(alice: Home, elsewhere: Path) -> None:
+    (folder := elsewhere / "disk" / "downloads").mkdir(parents=True)
+    (folder / "done").touch()
+    with pooled(elsewhere / "pool", [folder.parent], OPTIONS) as pool, (folder / "coming").open("w"):
+        assert "open for writing" in alice.run("put", "--move", pool / "downloads", "/media/", timeout=25).err
+    assert [path.name for path in folder.iterdir()] == ["coming"]
+
+
 def test_get_keeps_the_link_to_a_home_and_its_mode(alice: Home, tmp_path: Path, elsewhere: Path) -> None:
     alice.ok("put", tmp_path / "film", f"/media/old/{alice.path.name}/notes")
     (link := elsewhere / alice.path.name).symlink_to(alice.path)
@@ -78,6 +86,8 @@ def test_get_replaces_only_those_links_above_a_home_that_it_uses(alice: Home, tm
     (elsewhere / "up").symlink_to(alice.path.parent)
     (tmp_path / "first").symlink_to(elsewhere / "up" / alice.path.name)
     assert "a home has its data there" in Home(tmp_path / "first", "alice").run("get", "/media/old", elsewhere).err
+    alice.ok("put", tmp_path / "film", "/media/up")
+    assert "a home has its data there" in Home(tmp_path / "first", "alice").run("get", "/media/up", elsewhere).err
     assert (elsewhere / "up").is_symlink()
     alice.ok("get", "/media/old", elsewhere)
     assert not (elsewhere / "up").is_symlink()

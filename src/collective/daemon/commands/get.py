@@ -153,6 +153,8 @@ class _Copy:
 
     async def run(self, node: Node, destination: Path, advance: Advance) -> None:
         if not node.is_directory:
+            if self._cuts_off_a_home(node, destination):
+                raise _in_use_error(destination)
             self._add(node, destination)
         else:
             await asyncio.to_thread(self._walk, node, destination)
@@ -195,9 +197,7 @@ class _Copy:
                         self._result.left_out.add("left out, because this home may not read it", inside)
                         continue
                     if (target in self._homes and _is_in_use(inside)) or self._cuts_off_a_home(child, inside):
-                        raise Misconfigured(
-                            f"{inside} is left as it is: a home has its data there", "fetch it elsewhere"
-                        )
+                        raise _in_use_error(inside)
                     if child.symlink_target is None and os.path.islink(inside) and os.path.isdir(inside):
                         link = f"{inside} -> {inside.readlink()}"
                         self._result.left_out.add("a link to a folder is replaced; what it led to is untouched", link)
@@ -213,7 +213,7 @@ class _Copy:
 
     def _cuts_off_a_home(self, node: Node, target: Path) -> bool:
         """Whether `target` is a symbolic link that leads to a home's data, and `node` is not the same link."""
-        if not (os.path.islink(target) and os.path.isdir(target)) or os.readlink(bytes(target)) == node.symlink_target:
+        if not os.path.islink(target) or os.readlink(bytes(target)) == node.symlink_target:
             return False
         return bool(part_of_a_home(target)) or is_on_path_to_home(self._home, target)
 
@@ -353,6 +353,10 @@ class _Copy:
         for folder in *(target for _, target in self._folders), destination.parent:
             with self._result.failures.catching(folder), writing_to(folder):
                 sync_folder(folder)
+
+
+def _in_use_error(target: Path) -> Misconfigured:
+    return Misconfigured(f"{target} is left as it is: a home has its data there", "fetch it elsewhere")
 
 
 def _is_in_use(target: Path) -> bool:
