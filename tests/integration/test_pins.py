@@ -1,4 +1,4 @@
-"""A pin that is larger than the home's storage."""
+"""Pins that fill the home's storage."""
 
 from __future__ import annotations
 
@@ -30,3 +30,23 @@ def test_a_home_that_a_pin_has_filled_takes_its_own_files_after_unpin(federation
     assert bob.run("put", tmp_path / "own", "/own/file").code
     bob.ok("unpin", "/media/films")
     wait_for(lambda: not bob.run("put", tmp_path / "own", "/own/file").code, "the space to come back", 60)
+
+
+@pytest.mark.long
+def test_an_unpinned_copy_stays_while_its_owner_cannot_show_its_own(federation: Federation, tmp_path: Path) -> None:
+    alice = federation.found("alice")
+    alice.start()
+    bob = federation.join("bob", storage="20MB")
+    bob.start()
+    federation.connected()
+    (tmp_path / "film").write_bytes(os.urandom(19_300_000))
+    alice.ok("datastore", "create", "/media", "--replicas", "1")
+    alice.ok("put", tmp_path / "film", "/media/film")
+    alice.ok("datastore", "grant", "/media", "read", "bob@media.collective")
+    wait_for(lambda: not bob.run("pin", "/media/film").code, "bob to see the film")
+    wait_for(lambda: "to come" not in bob.ok("pin").out, "bob's copy")
+    for chunk in alice.path.glob("storage/chunks/*/*"):
+        chunk.unlink()  # nothing tells alice
+    bob.ok("unpin", "/media/film")
+    wait_for(lambda: "7 more days" in bob.ok("status").out, "bob to keep the chunks for a week")
+    assert len(list(bob.path.glob("storage/chunks/*/*"))) == 3

@@ -11,10 +11,11 @@ The owner's own copy goes in this way too where files may leave its home (retent
 
 from __future__ import annotations
 
-from collections.abc import Container, Sequence
+from collections.abc import Container, Iterable, Sequence
 
 from collective.catalog.feeds.writer import FeedWriter
 from collective.catalog.holdings import lose, snapshot_versions
+from collective.catalog.recovery.missing_pages import missing_pages
 from collective.catalog.retention.pins import is_pinned
 from collective.wire import feed_pb2
 
@@ -63,6 +64,19 @@ def give_up(writer: FeedWriter, versions: Sequence[Version], in_step: Container[
         if going:
             lose(writer, going)
     return sorted(set(versions) - set(going))
+
+
+def split_unpinned(writer: FeedWriter, versions: Iterable[Version]) -> tuple[set[Version], set[Version]]:
+    """Of versions whose pin has ended: those that are whole here, and those of which a download may have left chunks.
+    What is pinned again, placed here or released is in neither."""
+    reader, whole, begun = writer.reader, set[Version](), set[Version]()
+    live = "SELECT 1 FROM versions WHERE feed_id = ? AND version_id = ? AND NOT released"
+    for version in versions:
+        if not writer.database.has(live, *version) or missing_pages(reader, *version) or is_pinned(writer, version[1]):
+            continue
+        if writer.own_domain not in reader.placed_members(*version):
+            (whole if writer.own_domain in reader.holders(*version) else begun).add(version)
+    return whole, begun
 
 
 def holds(writer: FeedWriter, version: Version, domain: str, in_step: Container[str]) -> bool:

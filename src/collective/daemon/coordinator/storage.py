@@ -96,6 +96,7 @@ class Storage:
         self.deletion = Deletion(
             catalog, nodes, context.guard, bases, tickets.long_uploads, gossip.in_step, unconfirmed
         )
+        self.deletion.spot_check = self.examiner.spot_check
         self.overflow = Overflow(
             catalog,
             nodes,

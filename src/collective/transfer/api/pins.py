@@ -21,7 +21,7 @@ from collective.wire import control_pb2
 
 @dataclass(frozen=True)
 class PinService:
-    """Stores pins; `kept` fetches the pinned files. `on_unpinned` gets the copies that were here for a pin alone."""
+    """Stores pins; `kept` fetches the pinned files. `on_unpinned` gets the versions of pins that have ended."""
 
     catalog: Catalog
     kept: KeptCopies
@@ -37,7 +37,8 @@ class PinService:
             else:
                 await self._unpin(request.path, owner)
             self.kept.pins_changed.set()
-        return await asyncio.to_thread(self._list, self.free_bytes())
+        is_new = request.path and not request.undo  # later, the missing bytes include those of half-fetched files
+        return await asyncio.to_thread(self._list, self.free_bytes() if is_new else math.inf)
 
     async def _unpin(self, path: bytes, owner: str | None) -> None:
         before = await asyncio.to_thread(pins.pinned, self.catalog.writer)
@@ -46,15 +47,14 @@ class PinService:
         self.on_unpinned(await asyncio.to_thread(self._unpinned_versions, before))
 
     def _unpinned_versions(self, before: Iterable[pins.Pinned]) -> set[Version]:
-        """Of the pins that have ended since, without those that the owner has placed here."""
-        reader, writer = self.catalog.reader, self.catalog.writer
+        """Of the pins that have ended since."""
+        writer = self.catalog.writer
         staying = {(one.store.feed_id, one.number) for one in pins.pinned(writer)}
         return {
             (one.store.feed_id, version_id)
             for one in before
             if (one.store.feed_id, one.number) not in staying
             for version_id, _ in pins.pinned_versions(writer, one)
-            if reader.own_domain not in reader.placed_members(one.store.feed_id, version_id)
         }
 
     def _node(self, path: bytes, owner: str | None) -> Node:

@@ -28,7 +28,7 @@ from collective.catalog.retention.needed_chunks import Garbage, find_unneeded, m
 from collective.catalog.retention.popular import forget_longest_unread, missing_space_bytes
 from collective.catalog.retention.release import GivenUp, Rule
 from collective.catalog.retention.running_time import note_running
-from collective.catalog.retention.surplus_copies import Version, give_up
+from collective.catalog.retention.surplus_copies import Version, give_up, split_unpinned
 from collective.core.backoff import Backoff
 from collective.core.errors import CollectiveError, Conflict
 from collective.core.full_seconds import sleep_about
@@ -65,6 +65,7 @@ class Deletion:
     in_step: Callable[[], Set[str]] = frozenset  # members whose newest entries are here now
     unconfirmed: Callable[[], Awaitable[Set[str]]] | None = None  # those whose statements may be wrong all the same
     rest_seconds: float = REST_SECONDS
+    spot_check: Callable[[Set[Version]], Awaitable[bool]] | None = None  # whether other homes show that they hold these
     stopped_by: str = ""  # why the last round did not come to its end
     held_back_bytes: int = 0  # encrypted bytes that the last round kept for …
     held_back_for: tuple[str, ...] = ()  # … owners whose lists of chunks are missing, or who await their entries
@@ -142,7 +143,7 @@ class Deletion:
             self.soon()
 
     def note_unpinned(self, versions: Set[Version]) -> None:
-        """These copies were here for a pin alone, so they go without the week's delay."""
+        """Copies that were here for these pins alone go without the week's delay, if they pass a spot check."""
         self._unpinned |= versions
         self.soon()
 
@@ -260,16 +261,20 @@ class Deletion:
             await self.catalog.change(note_counted, found.hosted_bytes, counted, for_others_bytes)
             self.held_back_bytes, self.held_back_for = found.held_back_bytes, tuple(sorted(found.lacking_lists))
             own = {store.feed_id for store in self.catalog.reader.own_datastores()}
+            unpinned = set(self._unpinned)
+            whole, gone = await asyncio.to_thread(split_unpinned, self.catalog.writer, unpinned)
             for part in by_count(found.surplus, GIVEN_UP_AT_ONCE):  # no home counts on them when they are deleted
                 staying = await self.catalog.change(give_up, part, self.in_step())
                 self._has_kept_surplus |= bool(staying)
                 # nobody asked for these copies; or others showed the same bytes (transfer/replicas/overflow)
-                at_once = {one for one in part if one in unpopular or one in self._unpinned or one[0] in own}
-                at_once -= {*staying}
-                self._unpinned -= at_once
+                at_once = {one for one in part if one in unpopular or one[0] in own} - {*staying}
+                gone |= whole.intersection(part) - {*staying}
                 found.listed |= await asyncio.to_thread(unneeded.chunks_of, self.catalog.writer, at_once)
                 await asyncio.to_thread(unneeded.keep_chunks, self.catalog.writer, chunks, staying)
                 self.catalog.notifier.notify()
+            self._unpinned -= unpinned - (whole - gone)
+            if gone and self.spot_check and await self.spot_check(gone):
+                found.listed |= await asyncio.to_thread(unneeded.chunks_of, self.catalog.writer, gone)
             await in_slices(self.catalog.write, unneeded.note_found(self.catalog.writer, chunks, found))
             freed = await self._delete_due(before, bases, found)
             await in_slices(self.catalog.write, unneeded.note_done(self.catalog.writer, found, self.guard.is_kept))

@@ -327,10 +327,12 @@ class Examiner:
 
     # ------------------------------------------------------------ one question
 
-    async def shows_every_chunk(self, domain: str, version: Version) -> bool:
-        """Whether a member returns a segment of each chunk of a version now, from its own storage."""
+    async def shows_every_chunk(self, domain: str, version: Version, at_most: int | None = None) -> bool:
+        """Whether a member returns a segment of each chunk of a version now, from its own storage; `at_most`: of so
+        many, spread over the version."""
         layout = self.catalog.reader.layout(*version)
         count = VersionLayout(layout.size_bytes, layout.chunk_size_bytes).chunk_count
+        count = min(count, at_most or count)
         holder = self._holder(domain, version)
         for indexes in by_count(range(count), ASKED_AT_ONCE):
             places = [(index + self.random.uniform(0.01, 0.99)) / count for index in indexes]
@@ -338,6 +340,18 @@ class Examiner:
             if any(answer is not ChallengeResult.SHOWN for answer in answers):
                 return False
         return not await self._may_have_borrowed(domain, version)
+
+    async def spot_check(self, versions: Set[Version]) -> bool:
+        """Whether other homes show a sample of these versions' chunks now."""
+        reader = self.catalog.reader
+        for version in self.random.sample(sorted(versions), min(len(versions), ASKED_AT_ONCE)):
+            for other in sorted({*reader.holders(*version)} - {reader.own_domain}):
+                with suppress(CollectiveError):
+                    if await self.shows_every_chunk(other, version, ASKED_AT_ONCE):
+                        break
+            else:
+                return False
+        return True
 
     def _holder(self, domain: str, version: Version) -> Holder:
         return Holder(domain, *version, self.provider, self.connections, self.catalog.clock)
