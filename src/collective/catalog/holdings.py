@@ -390,13 +390,14 @@ def members_lacking_copies(writer: FeedWriter) -> dict[str, list[bytes]]:
     return lacking
 
 
+# A writer sends a version of the last opened entry though no file has it: after a recovery the next entry names it.
 _TO_SEND = (
     "SELECT m.number, v.feed_id, v.version_id, v.size_bytes FROM missing_copies m {}"
     " CROSS JOIN versions v USING (feed_id, version_id) CROSS JOIN datastores d USING (feed_id)"
     f" CROSS JOIN feeds f USING (feed_id) WHERE m.domain = ?2 AND ({STATED_HERE} OR d.owner = ?1"
     f" AND (v.size_bytes > ?3 OR NOT {PLACED_HERE})"
     " AND EXISTS (SELECT 1 FROM copies c WHERE c.feed_id = v.feed_id AND c.version_id = v.version_id"
-    f" AND c.domain NOT IN (?1, ?2) AND c.held)) AND (d.owner <> ?1 AND f.opened_seq < v.seq OR {LIVE})"
+    f" AND c.domain NOT IN (?1, ?2) AND c.held)) AND (d.owner <> ?1 AND f.opened_seq <= v.seq OR {LIVE})"
     " AND ?1 IN (d.owner, v.writer) AND (d.owner = ?1 OR m.domain = d.owner)"
 )
 
