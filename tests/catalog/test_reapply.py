@@ -17,6 +17,7 @@ from collective.catalog import Catalog, datastores, holdings, maintenance
 from collective.catalog.deleted_datastores import delete_datastore
 from collective.catalog.feeds.contacts import known_contacts, note_contact
 from collective.catalog.feeds.rollback_check import compare_head, mend
+from collective.catalog.key_backups import key_backup
 from collective.catalog.recovery.late_answers import note_late_answer
 from collective.catalog.recovery.lost_entries import feeds_with_lost_entries
 from collective.catalog.recovery.missing_pages import end_search, pages_wanted
@@ -172,6 +173,19 @@ def test_returned_certificates_deputies_and_notices_replace_no_newer_ones(federa
             alice.writer.publish(notice)
     root, notices = alice.reader.root_state(), alice.database.column("SELECT notice FROM recovery_notices")
     assert (root.certificate, root.deputies, notices) == (b"1", {BOB: deputy}, [notice.SerializeToString()])
+
+
+@pytest.mark.parametrize(("since", "valid"), [(b"1", b"2"), (b"3", b"3")], ids=["renewed", "replaced"])
+def test_returned_recovery_words_count_unless_others_were_made_since(federation: TestFederation, since, valid) -> None:
+    def publish(alice: Catalog, words: bytes, keys: bytes) -> None:
+        alice.writer.publish(feed_pb2.KeyBackup(words_key=words * 32, encrypted=keys, keys_hash=keys * 32))
+
+    publish(federation.catalogs["alice"], b"1", b"a")
+    with lost(federation) as alice:
+        publish(alice, b"2", b"a")
+    with meanwhile(federation) as alice:
+        publish(alice, since, b"b")
+    assert key_backup(alice.reader, ALICE).words_key == valid * 32
 
 
 def test_a_removed_member_does_not_return_as_a_deputy(federation: TestFederation) -> None:
@@ -419,3 +433,12 @@ def test_a_new_contact_does_not_write_an_outdated_list_back(federation: TestFede
         note_contact(writer, "dave.media.collective")
     report.join()
     assert known_contacts(writer) is None
+
+
+def test_a_writer_sends_a_returned_version_before_the_entry_that_names_it(federation: TestFederation, media) -> None:
+    """Its sender would pass it over, and come back to it ten minutes later."""
+    alice, bob = federation.catalogs["alice"], federation.catalogs["bob"]
+    layout = a_layout(5000, members=[BOB, ALICE])
+    alice.writer.append_store(media, feed_pb2.StorePublic(layouts=[layout]))
+    federation.pull_from("alice", "bob")
+    assert [one.version_id for one in holdings.missing_copies(bob.writer, ALICE, media, 0, 9)[0]] == [layout.version_id]

@@ -162,6 +162,26 @@ def new_code(friend: Home) -> str:
     return str(friend.ok("recovery", "allow", "alice", "--json").json["recover"].split()[-1])
 
 
+def test_the_latest_words_return_with_the_home_that_had_them(federation: Federation) -> None:
+    bob, alice, carol = federation.found("bob"), federation.join("alice"), federation.join("carol")
+    for home in (bob, alice, carol):
+        home.start()
+    federation.connected()
+    old = " ".join(recovery_words_from(alice.command("recovery", "setup")))
+    bob.stop()
+    latest = " ".join(recovery_words_from(alice.command("recovery", "setup")))
+    alice.kill()
+    carol.stop()
+    bob.start()
+    again = federation.home("again")
+    assert recover(again, new_code(bob), old).code == 0
+    assert "has not come back yet" in again.run("recovery", "check", input=old).err
+    again.start("--without", "carol")
+    wait_for(lambda: not (again.path / "lost-machine").exists(), "the backup to be renewed for the old words")
+    carol.start()
+    wait_for(lambda: again.run("recovery", "check", input=latest).code == 0, "the latest words")
+
+
 def test_two_machines_that_recover_at_once_lose_no_file(federation: Federation, tmp_path: Path) -> None:
     """Both have written before bob follows one. The other says so though it is further on, and its remedy works."""
     words, bob, note = lose_alice(federation, tmp_path), federation.homes["bob"], tmp_path / "note"

@@ -21,6 +21,7 @@ from collective.cli.join_by_invite import find_code, read_code
 from collective.cli.printing import ask, confirmed, json_option, note, print_result, say
 from collective.core.address import member_identity, validate_label
 from collective.core.errors import Conflict, Corrupt, NotFound, Refused
+from collective.core.file_lookup import exists
 from collective.core.whole_files import text_or_empty
 from collective.daemon.founding import Reachability
 from collective.daemon.home import Home
@@ -121,8 +122,13 @@ def check() -> None:
     home = current_home()
     if not home.has_lost_keys:  # then the words are needed most
         home.check()
+    not_back = NotFound("the backup of this home's keys has not come back yet", "ask again when the home has recovered")
+    if home.lost_machine_keys() and not exists(home.database):
+        raise not_back
     with closing(Reader.open(home.database, home.config().federation.member_domain)) as reader:
         backup = key_backup(reader, reader.own_domain)
+        if backup is None and (reader.is_being_recovered() or home.lost_machine_keys()):
+            raise not_back
         if backup is None:
             raise NotFound("this home has no recovery words yet", "make them: collective recovery setup")
         if reader.is_being_recovered():
@@ -159,7 +165,12 @@ def allow(member: str) -> None:
     metavar="NAME",
     help="Somebody may have the old machine, or your words: go on as another member of this NAME, such as alice-2.",
 )
-@click.option("--without", multiple=True, metavar="MEMBER", help="With --stolen: do not wait for this member's home.")
+@click.option(
+    "--without",
+    multiple=True,
+    metavar="MEMBER",
+    help="With --stolen: do not wait for this member's home, and lose the changes that only it has.",
+)
 @endpoint_option
 @open_ports_option
 @json_option
@@ -203,6 +214,8 @@ def recover(
         _recover(Home(home.stolen), code, places, Reachability(endpoints=[]), name)
     old, new = run(succeed(home, name, reach, without, SystemClock(), waiting))
     say(f"This home is {member_identity(new)} now, and reads all that {member_identity(old)} owned.")
+    if without:
+        note(f"except for changes that only {' or '.join(without)} had received: those are lost")
     say("Rights that friends granted to the old name do not come along: ask for them again.")
     say("The home that admits members is asked to remove the old one. This home then adopts its DataStores:")
     say(f"  collective federation remove {old}")

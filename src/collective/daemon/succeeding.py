@@ -15,6 +15,7 @@ import json
 import os
 import shutil
 from collections.abc import Callable, Sequence
+from itertools import count
 
 from collective.core.address import member_identity
 from collective.core.clock import Clock
@@ -30,6 +31,7 @@ from collective.identity.invite_code import invite_keys, parse_invite_code
 from collective.wire import admission_pb2, control_pb2
 
 POLL_SECONDS = 1.0
+QUIET_POLLS = 5  # homes that run have answered by then
 SPREAD_SECONDS = 60.0  # that an invite may take to another home
 ANOTHER_NAME = "type the same line with another name after --stolen"
 
@@ -85,7 +87,7 @@ async def succeed(
 async def _until_recovered(old: Home, control: CoordinatorCalls, waiting: Callable[[str], None]) -> None:
     """Until the old member's feeds are back, and the stolen machine is refused. Raises: Refused."""
     reported: list[str] = []
-    while True:
+    for polls in count():
         status = await control.call(control_pb2.StatusRequest(), control_pb2.StatusReply)
         report = json.loads(status.json)
         for finding in report["findings"]:
@@ -95,11 +97,14 @@ async def _until_recovered(old: Home, control: CoordinatorCalls, waiting: Callab
         if recovery is None and not old.lost_machine_keys():
             return
         awaited = list(recovery["awaited"]) if recovery else []
-        if awaited and awaited != reported:
+        if awaited and awaited != reported and polls >= QUIET_POLLS:
             reported = awaited
             remedy = " ".join(f"--without {domain}" for domain in awaited)
             members = ", ".join(map(member_identity, awaited))
-            waiting(f"{members} (the stolen machine has access until then; for a home that is off, add: {remedy})")
+            waiting(
+                f"{members} (the stolen machine has access until then; to go on without a home that is off, and lose"
+                f" the changes that only it has, add: {remedy})"
+            )
         await asyncio.sleep(POLL_SECONDS)
 
 

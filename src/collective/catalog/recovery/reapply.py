@@ -227,7 +227,7 @@ def _is_withdrawal(operation: feed_pb2.RootOperation | feed_pb2.MemberOperation)
 
 def _decided_since(writer: FeedWriter, kind: str, entry: ParsedEntry) -> dict[Subject, list[tuple[Settings, Settings]]]:
     """The subjects of the operations on the chain since `entry`'s branch left it, except operations reapplied from
-    earlier entries.
+    earlier entries, and key backups that the home has renewed by itself, for the same words.
 
     For a DataStore the value lists its settings before and after each such operation. The list is empty if one of them
     was reapplied from a later entry, since that definition replaces this entry's as a whole.
@@ -245,11 +245,15 @@ def _decided_since(writer: FeedWriter, kind: str, entry: ParsedEntry) -> dict[Su
     )
     settings: dict[Subject, Settings] = {}
     decided: dict[Subject, list[tuple[Settings, Settings]]] = {}
-    replaced = set()
+    replaced, words_key = set(), b""
     with writer.database.each(query, *place, first.seq) as chain:
         for operation, is_since in ((one, since) for raw, since in chain for one in _operations(kind, raw)):
             if (subject := _subject(operation)) is None:
                 continue
+            if isinstance(operation, feed_pb2.MemberOperation) and operation.HasField("key_backup"):
+                if operation.key_backup.words_key == words_key:
+                    continue
+                words_key = operation.key_backup.words_key
             before, settings[subject] = settings.get(subject, {}), MessageToDict(operation).get("datastore", {})
             if is_since and not is_earlier.get(operation.id.random):
                 decided.setdefault(subject, []).append((before, settings[subject]))

@@ -63,7 +63,7 @@ class Maintenance:
         self._no_space_since: float | None = None  # since when no node takes chunks
         self._less_space_since: float | None = None  # since when less is free than the member record states
         self._silent_since: dict[str, float] = {}  # by address, of the nodes that do not answer
-        self._identity_stamp = 0  # the identity folder's time of change when the keys were last read
+        self._identity_stamp: object = None  # the identity folder's mtime and the backup when the keys were last read
         self._is_recovering = bool(context.home.lost_machine_keys())  # from `recover` until this home may sign
 
     async def begin(self) -> None:
@@ -234,9 +234,9 @@ class Maintenance:
 
     async def _update_keys(self) -> None:
         """Keep the backup of this home's keys up to date, and revoke the keys of a lost machine whose place this one
-        took. The keys are read only when a file in the identity folder was replaced. Raises: Misconfigured, Full."""
+        took. The keys are read only when the backup or one of their files was replaced. Raises: Misconfigured, Full."""
         home = self._context.home
-        stamp = home.identity.stat().st_mtime_ns
+        stamp = home.identity.stat().st_mtime_ns, key_backup(self._catalog.reader, self._catalog.own_domain)
         if stamp == self._identity_stamp or self._catalog.writer.own_feed_is_unverified():
             return
         if find_key_damage(home.identity, self._catalog.reader) is not None:
