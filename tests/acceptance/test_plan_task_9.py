@@ -84,6 +84,12 @@ def test_the_five_cases_of_the_plan(tmp_path: Path, phone: Phone) -> None:
         wait_for(lambda: alice.run("health", "check").code == 0, "everything to be healthy")
         phone.wait_for("over", "copies-missing", "/media")
 
+        assert "restart" not in alice.ok("alerts", "test").err
+        before = settings.read_text()
+        settings.write_text(before.replace('"1s"', '"2s"'))
+        assert "restart it" in alice.ok("alerts", "test").err
+        settings.write_text(before)
+
         # 99th percentiles and access patterns, by command and for Prometheus
         alice.ok("get", "/media/film", tmp_path / "again")
         said = alice.ok("health", "check", "--verbose").out

@@ -668,6 +668,18 @@ def test_a_new_folder_hides_no_rename_from_media_servers(bench: Bench, into_it: 
     assert [folder.own_path for folder in folders.next()] == [b"/media/later"]
 
 
+def test_media_servers_hear_of_a_folder_whose_time_has_stayed(bench: Bench) -> None:
+    """As after rsync, which sets it back."""
+    film, folder = bench.make(b"film", data=b"x"), bench.make(b"seen", mode=FOLDER)
+    move = bench.move(film.create.inode, (1, b"film"), (folder.create.inode, b"film"))
+    film.time_nanoseconds = folder.time_nanoseconds = move.time_nanoseconds = DAY_NS + 1
+    bench.commit(film, folder)
+    folders = ChangedFolders(bench.alice.reader)
+    folders.next()
+    bench.commit(move)
+    assert sorted(folder.own_path for folder in folders.next()) == [b"/media", b"/media/seen"]
+
+
 def test_media_servers_hear_of_a_datastore_that_comes_or_goes_with_a_right(bench: Bench) -> None:
     federation, carol = bench.federation, "carol@media.collective"
     federation.sync()

@@ -6,13 +6,13 @@ import asyncio
 import os
 import socket
 import threading
-from pathlib import Path
+from pathlib import Path, PurePosixPath
 from types import SimpleNamespace
 
 import pytest
 
 from collective.catalog.queries.changed_folders import ChangedFolder
-from collective.core.errors import Misconfigured
+from collective.core.errors import Misconfigured, Refused
 from collective.core.observe import SILENT
 from collective.daemon.config_notify import MediaServerConfig
 from collective.daemon.mount import media_servers
@@ -23,7 +23,7 @@ from collective.mount import MountSettings
 def test_a_folder_without_a_readable_name_keeps_no_other_from_being_told(monkeypatch: pytest.MonkeyPatch) -> None:
     """Old names are often Latin-1, which neither JSON nor an address can hold."""
     told: list[str] = []
-    monkeypatch.setattr(media_servers, "tell", lambda server, folders: told.extend(folders))
+    monkeypatch.setattr(media_servers, "tell", lambda server, folders, top: told.extend(folders))
     server = MediaServerConfig(type="jellyfin", url="http://127.0.0.1:8096", seen_as="/data")
     servers = media_servers.MediaServers([server], MountSettings(Path("/library")), lambda: None, SILENT, SystemClock())  # type: ignore[arg-type,return-value]
     folders = {"films/One", os.fsdecode(b"films/Am\xe9lie/extras"), os.fsdecode(b"films/\xc9t\xe9")}
@@ -57,6 +57,15 @@ async def test_a_silent_server_does_not_keep_a_mount_from_ending(monkeypatch: py
         asked.close()
 
 
+def test_a_plex_without_a_library_in_the_mount_is_not_told_in_silence(monkeypatch: pytest.MonkeyPatch) -> None:
+    body = '{"MediaContainer": {"Directory": [{"key": "1", "Location": [{"path": "/data/films"}]}]}}'
+    monkeypatch.setattr(media_servers, "call_web", lambda url, headers: SimpleNamespace(check=str, body=body))
+    server = MediaServerConfig(type="plex", url="http://127.0.0.1:32400")
+    media_servers.tell(server, ["/data/backups"], PurePosixPath("/data"))
+    with pytest.raises(Refused, match="no library in /library"):
+        media_servers.tell(server, ["/library/films"], PurePosixPath("/library"))
+
+
 def test_a_token_that_cannot_be_sent_is_not_shown(tmp_path: Path) -> None:
     """Whoever saved two lines finds the reason in the log, and nobody else the token."""
     (tmp_path / "token").write_text("SECRET\nof Jellyfin\n")
@@ -64,7 +73,7 @@ def test_a_token_that_cannot_be_sent_is_not_shown(tmp_path: Path) -> None:
         url = f"http://127.0.0.1:{jellyfin.getsockname()[1]}"
         server = MediaServerConfig(type="jellyfin", url=url, token_file=str(tmp_path / "token"))
         with pytest.raises(Misconfigured, match="in one line") as raised:
-            media_servers.tell(server, ["/films"])
+            media_servers.tell(server, ["/films"], PurePosixPath("/"))
     assert "SECRET" not in str(raised.value)
     assert raised.value.__suppress_context__
 

@@ -157,3 +157,11 @@ def test_get_lists_an_incomplete_destination_as_failed(alice: Home, media: Path,
     with suspended(json.loads(record.read_text())["pid"]):
         get = alice.run("get", "--json", "/media", tmp_path / "got")
     assert (get.code, get.json["failed"]) == (3, [str(tmp_path / "got")])
+
+
+def test_pending_gives_no_all_clear_for_a_suspended_mount(alice: Home, media: Path) -> None:
+    (record,) = (alice.path / "mounts").glob("*.json")
+    with suspended(json.loads(record.read_text())["pid"]):
+        said = alice.ok("pending")
+    assert "is not known" in said.out
+    assert "its process is suspended" in said.err

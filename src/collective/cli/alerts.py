@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+from contextlib import suppress
 from pathlib import Path
 
 import click
 
 from collective.cli.arguments import config_option, current_home
-from collective.cli.printing import json_option, print_result, say_lines
+from collective.cli.calls import read_status
+from collective.cli.printing import json_option, note, print_result, say_lines
 from collective.core.errors import CollectiveError, Misconfigured
 from collective.daemon.alert_senders import alert_senders
 from collective.health import Finding
@@ -45,6 +47,9 @@ def test(config_file: Path | None) -> None:
         rows.append({"to": sender.name, "accepted": accepted, "reason": reason})
         result = f"accepted{reason and ', but '}{reason}" if accepted else reason
         say_lines(f"{sender.name}: {result}".split("\n"))
+    with suppress(CollectiveError):
+        if home.listening_process() and any(one["kind"] == "config" for one in read_status(home)["notes"]):
+            note("the coordinator uses an earlier configuration, also for its alerts: restart it")
     print_result({"sent": rows})
     if not all(row["accepted"] for row in rows):
         raise SystemExit(1)

@@ -195,7 +195,12 @@ def pending(
         raise click.UsageError("write --discard with the numbers that `collective pending` lists, or --discard --all")
     home = current_folder()
     home.check_no_other_path()  # its journals would look abandoned
-    for line in (unreadable := unreadable_notes(home.mounts)):
+    unreadable = unreadable_notes(home.mounts) + [
+        f"the mount at {row['directory']} may have unsent changes: {row['trouble']}"
+        for row in home.read_mounts()
+        if row.get("outdated")
+    ]
+    for line in unreadable:
         note(line)
     if save is not None:
         if discarded or dry_run or retry:

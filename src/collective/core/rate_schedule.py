@@ -11,7 +11,7 @@ from collective.core.sizes import parse_size
 
 LEAST_RATE = 100_000  # bytes per second: a chunk of 8 MiB takes a minute and a half
 _TIME = re.compile(r"([01]?\d|2[0-3]):([0-5]\d)")
-_BITS = re.compile(r"bits?(/s)?$", re.IGNORECASE)
+_BITS = re.compile(r"(bits?(/s)?|(?-i:b)ps)$", re.IGNORECASE)
 
 
 @dataclass(frozen=True)
@@ -41,7 +41,7 @@ def parse_schedule(text: str) -> RateSchedule:
         begin, _, rate = word.partition(",")
         match = _TIME.fullmatch(begin)
         if match is None:
-            raise Misconfigured(f"{begin!r} is not a time of day", 'write it as "08:00,512k 23:00,off"')
+            raise Misconfigured(f"{begin!r} is not a time of day", 'write 20Mbit/s, or "08:00,512k 23:00,off"')
         steps[int(match[1]) * 60 + int(match[2])] = _rate(rate)
     return RateSchedule(tuple(sorted(steps.items())))
 

@@ -76,6 +76,8 @@ def call_web(url: str, headers: Mapping[str, str], document: object = None) -> W
     except urllib.error.HTTPError as error:
         with error:
             return WebAnswer(error.code, str(error.reason), b"")
+    except http.client.RemoteDisconnected as error:
+        raise Refused("it closed the connection without an answer", "check http or https in the URL") from error
     except http.client.HTTPException as error:
         raise Refused(f"it is no web server: {type(error).__name__}") from error
     except OSError as error:

@@ -14,6 +14,10 @@ from collective.catalog.queries.reader import Reader
 from collective.catalog.tree.inode_tables import CHANGES_PER_SEQ
 
 _ENTRIES = "SELECT parent, CAST(group_concat(inode || '/' || name, '/') AS BLOB) FROM links WHERE store = ?"
+_WRITTEN = (
+    "SELECT i.number, l.parent FROM inodes i CROSS JOIN links l INDEXED BY links_by_inode"
+    " ON l.store = i.store AND l.inode = i.number WHERE i.store = ? AND i.content_change > ?"
+)
 
 
 class ChangedFolder(NamedTuple):
@@ -95,12 +99,12 @@ class ChangedFolders:
         changed = {
             path
             for number, date in now.dates.items()
-            if before.dates.get(number, date) != date
+            if number not in new
+            if before.dates[number] != date or before.entries.get(number) != now.entries.get(number)
             if (path := inner(number)) not in made_in or not self._has_only_grown(store, number, made_in[path], before)
         }
-        query = "SELECT number FROM inodes WHERE store = ? AND content_change > ?"
-        written = self._reader.database.column(query, store.store_number, before.content_change)
-        of_files = {_folder(inner(number)) for number in written if number not in now.dates}
+        written = self._reader.database.rows(_WRITTEN, store.store_number, before.content_change)
+        of_files = set(map(inner, {parent for number, parent in written if number not in now.dates}))
         query = "SELECT DISTINCT +parent FROM gone WHERE store = ? AND change >= ?"  # +: faster without the index
         removed_from = self._reader.database.column(query, store.store_number, (before.seq + 1) * CHANGES_PER_SEQ)
         of_files |= {inner(number) for number in removed_from if number in now.dates}

@@ -116,7 +116,7 @@ class MediaServers:
             folders = {os.path.commonpath([f"/{folder}" for folder in folders])[1:]}
         paths = sorted({_as_text(str(top / folder)) for folder in folders})
         try:
-            tell(server, paths)
+            tell(server, paths, top)
         except CollectiveError as error:
             self.observer.warning("notify.failed", server=server.type, reason=error.message, hint=error.hint)
             reason = "; ".join(filter(None, [error.message, error.hint]))
@@ -138,8 +138,8 @@ def _as_text(folder: str) -> str:
     return folder if text == folder else text.rpartition("/")[0]
 
 
-def tell(server: MediaServerConfig, folders: Sequence[str]) -> None:
-    """Have a server look at these folders, named as it sees them. Raises: CollectiveError."""
+def tell(server: MediaServerConfig, folders: Sequence[str], top: PurePosixPath) -> None:
+    """Have a server look at these folders of the mount `top`, all named as it sees them. Raises: CollectiveError."""
     address, _, query = server.url.partition("?")
     url, token = address.rstrip("/"), read_secret(server.token_file) if server.token_file else ""
     if server.type != "webhook":  # users copy such URLs from the server's own pages
@@ -150,12 +150,12 @@ def tell(server: MediaServerConfig, folders: Sequence[str]) -> None:
             updates = [{"Path": folder, "UpdateType": "Modified"} for folder in folders]
             call_web(f"{url}/Library/Media/Updated", headers, {"Updates": updates}).check()
         case "plex":
-            _tell_plex(url, {"X-Plex-Token": token, "Accept": "application/json"}, folders)
+            _tell_plex(url, {"X-Plex-Token": token, "Accept": "application/json"}, folders, top)
         case "webhook":
             call_web(server.url, {"Authorization": f"Bearer {token}"} if token else {}, {"folders": folders}).check()
 
 
-def _tell_plex(url: str, headers: dict[str, str], folders: Sequence[str]) -> None:
+def _tell_plex(url: str, headers: dict[str, str], folders: Sequence[str], top: PurePosixPath) -> None:
     """Each library has folders of its own, and takes paths below them. Source: support.plex.tv, "URL Commands"."""
     answer = call_web(f"{url}/library/sections", headers)
     answer.check()
@@ -167,6 +167,9 @@ def _tell_plex(url: str, headers: dict[str, str], folders: Sequence[str]) -> Non
         ]
     except (ValueError, KeyError, TypeError) as error:
         raise Refused("it does not answer as Plex does") from error
+    if not any(top.is_relative_to(place) or place.is_relative_to(top) for _, place in libraries):
+        hint = "if it sees the mount elsewhere, name that in `seen_as`; if it reads another mount, in `mount`"
+        raise Refused(f"it has no library in {top}", hint)
     for folder in map(PurePosixPath, folders):
         for key, place in libraries:
             if folder.is_relative_to(place) or place.is_relative_to(folder):
