@@ -175,14 +175,16 @@ def test_returned_certificates_deputies_and_notices_replace_no_newer_ones(federa
     assert (root.certificate, root.deputies, notices) == (b"1", {BOB: deputy}, [notice.SerializeToString()])
 
 
-@pytest.mark.parametrize(("since", "valid"), [(b"1", b"2"), (b"3", b"3")], ids=["renewed", "replaced"])
-def test_returned_recovery_words_count_unless_others_were_made_since(federation: TestFederation, since, valid) -> None:
+@pytest.mark.parametrize(("returned", "since", "valid"), [(b"2", b"1", b"2"), (b"2", b"3", b"3"), (b"1", b"2", b"2")])
+def test_the_latest_recovery_words_count(federation: TestFederation, returned, since, valid) -> None:
+    """A backup for the same words is one that the home has renewed by itself."""
+
     def publish(alice: Catalog, words: bytes, keys: bytes) -> None:
         alice.writer.publish(feed_pb2.KeyBackup(words_key=words * 32, encrypted=keys, keys_hash=keys * 32))
 
     publish(federation.catalogs["alice"], b"1", b"a")
     with lost(federation) as alice:
-        publish(alice, b"2", b"a")
+        publish(alice, returned, b"c")
     with meanwhile(federation) as alice:
         publish(alice, since, b"b")
     assert key_backup(alice.reader, ALICE).words_key == valid * 32

@@ -67,6 +67,12 @@ def test_new_files_are_waited_for_where_no_lease_tells_of_writers(
     assert waits == pytest.approx([0, 10, 30], abs=4)
 
 
+def test_nothing_is_removed_after_the_count_was_given(files: dict[str, LocalFile]) -> None:
+    removal = SourceRemoval(LeftOut())
+    removal.remove(file for file in (files["written"], files["longer"]) if not (removal.removed and removal.stop()))
+    assert (removal.removed, files["longer"].source.exists()) == (1, True)
+
+
 def test_a_file_on_a_mount_of_the_library_stays(files: dict[str, LocalFile], monkeypatch: pytest.MonkeyPatch) -> None:
     """There it is the very file that was stored."""
     monkeypatch.setattr(source_removal, "library_devices", lambda: {files["still"].status.st_dev})

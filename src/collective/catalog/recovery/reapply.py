@@ -169,6 +169,8 @@ def _not_outdated(
     for operation in operations:
         if writer.reader.is_applied(operation.id):
             continue
+        if (words_key := _words_key(operation)) and ("words", words_key) in decided():
+            continue  # a renewal, which must not bring earlier words back
         subject = _subject(operation)
         if subject is not None and _is_withdrawal(operation):
             if subject[0] == "grant" and subject in decided():
@@ -219,6 +221,11 @@ def _subject(operation: feed_pb2.RootOperation | feed_pb2.MemberOperation) -> Su
     return None
 
 
+def _words_key(operation: feed_pb2.RootOperation | feed_pb2.MemberOperation) -> bytes:
+    """Of a key backup; else empty."""
+    return operation.key_backup.words_key if isinstance(operation, feed_pb2.MemberOperation) else b""
+
+
 def _is_withdrawal(operation: feed_pb2.RootOperation | feed_pb2.MemberOperation) -> bool:
     if isinstance(operation, feed_pb2.RootOperation):
         return operation.HasField("remove_member")
@@ -227,7 +234,7 @@ def _is_withdrawal(operation: feed_pb2.RootOperation | feed_pb2.MemberOperation)
 
 def _decided_since(writer: FeedWriter, kind: str, entry: ParsedEntry) -> dict[Subject, list[tuple[Settings, Settings]]]:
     """The subjects of the operations on the chain since `entry`'s branch left it, except operations reapplied from
-    earlier entries, and key backups that the home has renewed by itself, for the same words.
+    earlier entries, and key backups that were only renewed. Also each list of recovery words on the whole chain.
 
     For a DataStore the value lists its settings before and after each such operation. The list is empty if one of them
     was reapplied from a later entry, since that definition replaces this entry's as a whole.
@@ -245,15 +252,15 @@ def _decided_since(writer: FeedWriter, kind: str, entry: ParsedEntry) -> dict[Su
     )
     settings: dict[Subject, Settings] = {}
     decided: dict[Subject, list[tuple[Settings, Settings]]] = {}
-    replaced, words_key = set(), b""
+    replaced = set()
     with writer.database.each(query, *place, first.seq) as chain:
         for operation, is_since in ((one, since) for raw, since in chain for one in _operations(kind, raw)):
             if (subject := _subject(operation)) is None:
                 continue
-            if isinstance(operation, feed_pb2.MemberOperation) and operation.HasField("key_backup"):
-                if operation.key_backup.words_key == words_key:
+            if words_key := _words_key(operation):
+                if ("words", words_key) in decided:
                     continue
-                words_key = operation.key_backup.words_key
+                decided["words", words_key] = []
             before, settings[subject] = settings.get(subject, {}), MessageToDict(operation).get("datastore", {})
             if is_since and not is_earlier.get(operation.id.random):
                 decided.setdefault(subject, []).append((before, settings[subject]))

@@ -10,7 +10,7 @@ from __future__ import annotations
 import asyncio
 import os
 import stat
-from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import nullcontext, suppress
 from dataclasses import dataclass, field, replace
 from itertools import groupby
@@ -93,7 +93,7 @@ class PutOptions:
     skip_unchanged: bool = False  # do not read a file that has the size and mtime of the stored one
     exact: bool = False  # also store changes of type, split hard links and removed extended attributes
     on_long_wait: Callable[[str], None] = lambda reason: None
-    on_stopped: Callable[[str], None] = lambda note: None  # a move ends early, and has removed files
+    on_stopped: Callable[[str], None] = lambda note: None  # what a move that ends early has done
     refused: dict[bytes, tuple[int, Full]] = field(default_factory=dict)
     """Filled by the run, for all its sources: by DataStore, the growth in bytes that did not fit, and why."""
     removed_links: RemovedLinks = field(default_factory=RemovedLinks)  # likewise
@@ -230,8 +230,10 @@ async def put_path(
                     await put.prepare_exact(file for file in part if file.path != path)
                 stored += await put.run(part)
         except BaseException:
-            if removal is not None and removal.removed:
-                options.on_stopped("; ".join([_moved_so_far(removal), *result.replaced.notes()]))
+            if removal is not None:
+                removal.stop()
+                for line in (*_moved_so_far(removal), *result.replaced.notes()):
+                    options.on_stopped(line)
             raise
         result.notes += result.replaced.notes()
         if removal is not None:
@@ -256,11 +258,11 @@ async def put_path(
     return result
 
 
-def _moved_so_far(removal: SourceRemoval) -> str:
-    words = f"stored and removed here so far: {format_count(removal.removed, 'file')}; the same command goes on"
+def _moved_so_far(removal: SourceRemoval) -> Iterator[str]:
+    if removal.removed:
+        yield f"stored and removed here so far: {format_count(removal.removed, 'file')}; the same command goes on"
     if removal.still_linked:
-        words += f". Hard links outside the folder keep the space of {removal.still_linked} in use"
-    return words
+        yield f"hard links outside the folder keep the space of {removal.still_linked} in use"
 
 
 def _add_late_answers(reader: Reader, stored: list[_CommittedBatch], began_nanoseconds: int, result: PutResult) -> None:
@@ -562,6 +564,11 @@ class _Put:
         on_unlisted = None if self.options.move or self.options.exact else self.result.note_unlisted
         put = describe(file, self.result.note_acl, on_unlisted, exact=self.options.exact)
         put.breaks_link = file.path in self._split
+        if self.options.move and self.store.readable and not file.is_folder:
+            there = self.side.reader.tree.find(file.path, self.owner or None)
+            stamp = file.status.st_size, put.mtime_nanoseconds
+            if there and stat.S_ISREG(there.mode) and (there.size_bytes, there.mtime_ns) != stamp:
+                self._replacing.add(file.path)
         if not (file.has_content or put.symlink_target):
             return put
         existing = self.side.reader.tree.find(file.path, self.owner or None) if self.store.readable else None
@@ -571,9 +578,6 @@ class _Put:
                 "rename or remove that folder with `collective mv` or `collective rm -r`, and put it again"
                 + ("" if self.options.exact else "; or see --exact in `collective put --help`"),
             )
-        stamp = (existing.size_bytes, existing.mtime_ns) if existing and stat.S_ISREG(existing.mode) else None
-        if self.options.move and stamp not in (None, (file.size_bytes, put.mtime_nanoseconds)):
-            self._replacing.add(file.path)
         if file.has_content:
             if existing is not None:
                 put.expected_inode, put.expected_version_id = existing.number, existing.version_id or b""

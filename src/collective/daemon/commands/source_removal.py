@@ -16,6 +16,7 @@ import os
 import secrets
 import signal
 import stat
+import threading
 import time
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence, Set
@@ -85,15 +86,25 @@ class SourceRemoval:
         self._folders: set[Path] = set()  # that the library has
         self._spared: set[Path] = set()
         self._unstored_links: Counter[bytes] = Counter()  # by the path of the file's first name
+        self._further_names: Counter[bytes] = Counter()  # likewise, as they were listed
         self._first_names: dict[bytes, LocalFile] = {}  # stored; deleted after their last hard link
         self._links = links or RemovedLinks()
+        self._removing, self._is_stopped = threading.Lock(), False
         self.removed = 0
         self.kept = 0
         self.still_linked = 0
 
     def expect(self, files: Iterable[LocalFile]) -> None:
         """Count the hard links among files that are about to be stored."""
-        self._unstored_links.update(file.same_file for file in files if file.same_file)
+        links = Counter(file.same_file for file in files if file.same_file)
+        self._unstored_links.update(links)
+        self._further_names.update(links)
+
+    def stop(self) -> None:
+        """Let a running `remove` remove nothing more, so that the counts are final."""
+        self._is_stopped = True
+        with self._removing:
+            pass
 
     def spare_on_shares(self, files: Sequence[LocalFile], is_in_library: Callable[[bytes], bool]) -> None:
         """Mark the files that must not be removed, because a share may be showing the library's own. Call it before
@@ -118,7 +129,7 @@ class SourceRemoval:
         """How long to wait before `remove`, so that a writer whom the kernel does not report changes its file first."""
         seconds, now = 0.0, time.time()
         for file in files:
-            left = min(file.status.st_mtime, self._listed_at) + QUIET_SECONDS - now
+            left = min(file.status.st_mtime, file.status.st_ctime, self._listed_at) + QUIET_SECONDS - now
             if left > seconds and file.source not in self._spared and file.status.st_dev not in self._libraries:
                 with suppress(OSError), self._read_leases(file) as has_writer:
                     if has_writer is None:
@@ -134,11 +145,14 @@ class SourceRemoval:
             elif self._unstored_links[file.path]:
                 self._first_names[file.path] = file
             else:
-                self._remove_and_count(file)
-                if file.same_file in self._first_names:
-                    self._unstored_links[file.same_file] -= 1
-                    if not self._unstored_links[file.same_file]:
-                        self._remove_and_count(self._first_names.pop(file.same_file))
+                with self._removing:
+                    if self._is_stopped:
+                        return
+                    self._remove_and_count(file)
+                    if file.same_file in self._first_names:
+                        self._unstored_links[file.same_file] -= 1
+                        if not self._unstored_links[file.same_file]:
+                            self._remove_and_count(self._first_names.pop(file.same_file))
 
     def keep(self, files: Sequence[LocalFile], reason: str) -> None:
         """Count files as kept, for this reason."""
@@ -197,7 +211,8 @@ class SourceRemoval:
             os.unlink(file.source)
             if status.st_nlink > 1:
                 self._links.note(listed, file.source.parent)
-                self.still_linked += not file.same_file  # the first name goes last
+            if not file.same_file and listed.st_dev not in self._views:  # a view may hide which names belong together
+                self.still_linked += listed.st_nlink > 1 + self._further_names[file.path]
         return ""
 
     @contextmanager

@@ -70,7 +70,7 @@ class Deletion:
     held_back_bytes: int = 0  # encrypted bytes that the last round kept for …
     held_back_for: tuple[str, ...] = ()  # … owners whose lists of chunks are missing, or who await their entries
     lost_lists: list[Version] = field(default_factory=list)  # own versions that stopped or limited the last round
-    _unpinned: set[Version] = field(default_factory=set)  # since the start, and not given up yet
+    _unpinned: set[Version] = field(default_factory=set)  # since the start, and not spot-checked yet
     _waited_for: str = ""  # why a round last did not begin
     _noted_at: float = math.nan  # monotonic seconds
     _next_at: float = math.inf  # a round that is due before its day
@@ -272,9 +272,12 @@ class Deletion:
                 found.listed |= await asyncio.to_thread(unneeded.chunks_of, self.catalog.writer, at_once)
                 await asyncio.to_thread(unneeded.keep_chunks, self.catalog.writer, chunks, staying)
                 self.catalog.notifier.notify()
-            self._unpinned -= unpinned - (whole - gone)
+            self._unpinned -= unpinned - whole - gone
             if gone and self.spot_check and await self.spot_check(gone):
                 found.listed |= await asyncio.to_thread(unneeded.chunks_of, self.catalog.writer, gone)
+                self._unpinned -= gone
+            elif gone:  # a later round asks again
+                self._has_kept_surplus = True
             await in_slices(self.catalog.write, unneeded.note_found(self.catalog.writer, chunks, found))
             freed = await self._delete_due(before, bases, found)
             await in_slices(self.catalog.write, unneeded.note_done(self.catalog.writer, found, self.guard.is_kept))
