@@ -35,6 +35,7 @@ from collective.transfer.api.purge import PurgeService
 from collective.wire import control_pb2, feed_pb2, submit_pb2
 
 ALICE, BOB = (f"{name}.{FEDERATION}" for name in ("alice", "bob"))
+NO_HOME = Mock(mounts=Path("/nonexistent"), read_mounts=list)
 
 
 class World:
@@ -301,7 +302,7 @@ async def test_purge_and_delete_warn_of_queued_changes(world: World) -> None:
 
 def test_purge_warns_of_unsent_changes(monkeypatch: pytest.MonkeyPatch) -> None:
     for name, answer in (
-        ("current_folder", Mock(mounts=Path("/nonexistent"))),
+        ("current_folder", NO_HOME),
         ("count_unsent", 2),
         ("call", control_pb2.PurgeMemberReply()),
     ):
@@ -312,7 +313,11 @@ def test_purge_warns_of_unsent_changes(monkeypatch: pytest.MonkeyPatch) -> None:
 @pytest.mark.parametrize("path", ["/media/text", f"/media@{ALICE}/text", f"/media@{ALICE}"])
 def test_pending_names_the_owner_once(monkeypatch: pytest.MonkeyPatch, path: str) -> None:
     reply = control_pb2.ListPendingReply(changes=[{"path": path.encode(), "owner": ALICE}])
-    for name, answer in ("current_folder", Mock(mounts=Path("/nonexistent"))), ("read_unsent", ()), ("call", reply):
+    for name, answer in (
+        ("current_folder", NO_HOME),
+        ("read_unsent", ()),
+        ("call", reply),
+    ):
         monkeypatch.setattr(versions, name, Mock(return_value=answer))
     assert CliRunner().invoke(versions.pending).output.count(ALICE) == 1
 
@@ -327,7 +332,7 @@ def test_pending_names_the_owner_once(monkeypatch: pytest.MonkeyPatch, path: str
 def test_pending_mentions_unsent_contents(monkeypatch: pytest.MonkeyPatch, reason: str, words: str, start: str) -> None:
     unsent = UnsentJournal("/mnt", True, 1, listed=[ChangeDescription("write", "/media/film", ALICE, 5, reason, "")])
     for name, answer in (
-        ("current_folder", Mock(mounts=Path("/nonexistent"))),
+        ("current_folder", NO_HOME),
         ("read_unsent", [unsent]),
         ("call", control_pb2.ListPendingReply()),
     ):
@@ -351,7 +356,7 @@ def test_revoking_a_node_points_to_pending_for_unnamed_files(capsys: pytest.Capt
 @pytest.mark.parametrize("agrees", [False, True])
 def test_discarding_all_asks_a_person_first(monkeypatch: pytest.MonkeyPatch, agrees: bool) -> None:
     refused = control_pb2.PendingChange(number=1, change="write", state="refused")
-    monkeypatch.setattr(versions, "current_folder", Mock(return_value=Mock(mounts=Path("/nonexistent"))))
+    monkeypatch.setattr(versions, "current_folder", Mock(return_value=NO_HOME))
     monkeypatch.setattr(versions, "sys", Mock())  # stdin is a terminal
     monkeypatch.setattr(versions, "confirmed", Mock(return_value=agrees))
     replies = [control_pb2.ListPendingReply(changes=changes) for changes in [[refused]] * 3 + [[]]]
