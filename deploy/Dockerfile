@@ -12,7 +12,7 @@ FROM debian:12-slim
 RUN apt-get update && apt-get install -y --no-install-recommends ca-certificates fuse3 python3 \
       && rm -rf /var/lib/apt/lists/*
 COPY --from=build /opt/collective /opt/collective
-ENV PATH=/opt/collective/bin:/usr/sbin:/usr/bin:/sbin:/bin COLLECTIVE_HOME=/configs STORAGE_PATH=/storage
+ENV PATH=/opt/collective/bin:/usr/sbin:/usr/bin:/sbin:/bin COLLECTIVE_HOME=/configs STORAGE_PATH=/storage COLLECTIVE_CONTAINER=1
 VOLUME ["/configs", "/storage"]
 EXPOSE 8001 8002 8003 9090
 ENTRYPOINT ["collective"]

@@ -63,6 +63,11 @@ OTHER_VARIABLES = (
     ("COLLECTIVE_HOME", "every command", "The home, like `--home`."),
     ("XDG_DATA_HOME", "every command", "Without a home named: the folder that holds `collective/`. Not used by root."),
     ("COLLECTIVE_DEBUG", "every command", "With any value: print where an unexpected error happened."),
+    (
+        "COLLECTIVE_CONTAINER",
+        "every command",
+        "Set by the image. Unless it is empty, a new home or storage folder has to lie on a volume.",
+    ),
     ("TMPDIR", "`demo`", "Where the demo keeps its homes and film; it needs 2.5 GB."),
     (
         "AWS_ENDPOINT_URL",

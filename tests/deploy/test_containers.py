@@ -11,7 +11,11 @@ import click
 import pytest
 
 from collective.cli.main import collective
+from collective.core.errors import Misconfigured
+from collective.daemon import container
 from collective.daemon.config import COORDINATOR_VARIABLES, NODE_VARIABLES, load_coordinator_config, load_node_config
+from collective.daemon.home import Home
+from collective.daemon.service_manager import unit_start_line
 
 DEPLOY = Path(__file__).parents[2] / "deploy"
 
@@ -65,3 +69,18 @@ def test_the_image_has_certificate_authorities() -> None:
     """Alerts and object stores need them. Debian's image has none, and its python3 only recommends them."""
     last_stage = (DEPLOY / "Dockerfile").read_text().rpartition("\nFROM ")[2]
     assert "ca-certificates" in last_stage.split()
+
+
+def test_the_image_keeps_new_homes_on_volumes(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    assert f" {container.CONTAINER_VARIABLE}=1" in (DEPLOY / "Dockerfile").read_text()
+    table = tmp_path / "mountinfo"
+    table.write_text(f"1 0 0:9 / / rw - overlay overlay rw\n2 1 8:1 /a {tmp_path}/configs rw - ext4 /dev/sda1 rw\n")
+    monkeypatch.setattr(container, "MOUNT_TABLE", table)
+    Home(tmp_path / "elsewhere").check_unused()
+    monkeypatch.setenv(container.CONTAINER_VARIABLE, "1")
+    for name in ("configs", "configs/inside"):
+        Home(tmp_path / name).check_unused()
+    with pytest.raises(Misconfigured, match="on no volume"):
+        Home(tmp_path / "elsewhere").check_unused()
+    (home := Home(tmp_path)).note_start(unit_start_line())
+    assert home.start_line == "docker compose up -d"

@@ -48,6 +48,13 @@ def test_chunks_of_another_user_are_named_after_each_start(federation: Federatio
     assert alice.run("datastore", "create", "/new").err.endswith(f"sudo chown -R 0 {alice.path} {disk}\n")
 
 
+def test_the_owner_of_a_home_that_cannot_be_entered_is_named(federation: Federation) -> None:
+    """As after a change of `user:` in a compose file."""
+    alice = federation.found("alice", prefix=AS_USER)
+    os.chown(alice.path, 1234, 1234)
+    assert f"{alice.path} belongs to uid 1234" in alice.run("status").err
+
+
 def test_a_segment_of_another_user_in_the_own_journal_is_named(federation: Federation) -> None:
     alice = federation.found("alice", prefix=AS_USER)
     (journal := alice.path / "mounts" / "journal-1").mkdir(parents=True)

@@ -52,7 +52,8 @@ def join_by_invite(
             f"{home.path} is the home of {identity} already, and a member needs no invite",
             f"it runs with: {home.start_line};"
             f" who sent the invite gives you further rights with: collective datastore grant /media read {identity};"
-            " for one more home, or after a removal, name another folder with --home",
+            " for one more home, after a removal, or if this one has founded a federation of its own, name another"
+            " folder with --home, and another for its storage",
         )
     home.check_unused()
     pending = _interrupted(home, keys, member, via or places)

@@ -70,7 +70,7 @@ from collective.core.pasted import option_words
 )
 @click.option(
     "--home",
-    type=click.Path(path_type=Path),
+    type=click.Path(path_type=Path, readable=False),
     envvar="COLLECTIVE_HOME",
     help="Folder with this home's keys, database and data (default: /var/lib/collective for root, else"
     " ~/.local/share/collective).",
@@ -159,7 +159,7 @@ def _explain(error: Exception, words: Sequence[str]) -> CollectiveError:
 
 
 def _hint_for_foreign_files(error: BaseException | None) -> str:
-    """The remedy where another user has made files in this user's home; else ""."""
+    """The remedy where another user has made files in this user's home, or whose folder it is; else ""."""
     if isinstance(error, PermissionError) and (home := _own_home_around(error.filename)):
         from collective.daemon.commands.local_tree import storage_outside  # no command that works waits for it
 
@@ -168,6 +168,10 @@ def _hint_for_foreign_files(error: BaseException | None) -> str:
             "files here, and in a --storage-path, may belong to another user, as after a command with sudo; to take"
             f" them: sudo chown -R {os.geteuid()} {shlex.join(map(str, [real, *storage_outside(real)]))}"
         )
+    if isinstance(error, PermissionError) and isinstance(error.filename, str):
+        for folder in Path(error.filename).absolute().parents:
+            if os.path.isdir(folder) and not os.access(folder, os.X_OK) and folder.stat().st_uid != os.geteuid():
+                return f"{folder} belongs to uid {folder.stat().st_uid}, and uid {os.geteuid()} may not enter it"
     return ""
 
 

@@ -21,6 +21,7 @@ from collective.core.errors import CollectiveError
 from collective.core.mount_table import find_mount
 from collective.core.pools import available_bytes, branches_of
 from collective.core.sizes import format_size
+from collective.daemon.container import CONTAINER_START_LINE, in_container
 from collective.daemon.home import Home
 from collective.daemon.home_folder import bucket_of
 from collective.identity import load_certificate
@@ -54,6 +55,8 @@ def check_machine(home: Home, storage_paths: Iterable[str], now: float) -> Itera
     yield _disk(home.path, holds_database=True)
     if home.database.exists():
         yield _database(home)
+    if home.start_line.endswith(CONTAINER_START_LINE) and not in_container():
+        return  # the paths of its storage are those inside
     for path in dict.fromkeys(storage_paths):
         if not bucket_of(path)[0]:
             try:
@@ -74,6 +77,8 @@ def _fuse() -> Check:
     try:
         check_fuse(allow_other=False)
     except CollectiveError as error:
+        if in_container():
+            return Check("FUSE", "ok", "none in this container: mount on the machine itself")
         return Check("FUSE", "error", error.message, error.hint)
     try:
         check_fuse(allow_other=True)

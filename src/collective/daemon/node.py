@@ -26,6 +26,7 @@ from collective.core.observe import Observer
 from collective.core.pools import paths_on_branches
 from collective.core.whole_files import replace_file, text_or_empty
 from collective.daemon.certificates import stay_renewed
+from collective.daemon.container import check_on_volume
 from collective.daemon.event_loop_monitor import LoopWatch
 from collective.daemon.home_folder import HomeFolder, bucket_of
 from collective.daemon.node_registration import Places, Registration, fixed_places
@@ -269,6 +270,8 @@ async def _open_disk(home: HomeFolder, settings: NodeSettings, ca_key_hash: byte
             f"{folder} lies in the library at {around.mountpoint}, which would store its own chunks without end",
             "give --storage-path a folder on a disk",
         )
+    if expected is None:
+        await asyncio.to_thread(check_on_volume, folder, "STORAGE_PATH", "/storage")
     branches = await asyncio.to_thread(paths_on_branches, folder)
     if expected is None or len(branches) > 1:  # a pool's marker is that of one branch
         await asyncio.to_thread(refuse_other_owner, folder, ca_key_hash)

@@ -15,6 +15,7 @@ from pathlib import Path
 
 from collective.core.printable import printable
 from collective.core.whole_files import text_or_empty
+from collective.daemon.container import CONTAINER_START_LINE, in_container
 
 OWN_CGROUP = Path("/proc/self/cgroup")
 
@@ -38,9 +39,9 @@ def notify_service_manager(state: str, words: str = "") -> None:
 
 
 def unit_start_line(cgroup: Path = OWN_CGROUP) -> str:
-    """What a person types to start the unit that this process belongs to; "" when no service manager started it."""
+    """What a person types to start the unit that this process belongs to, or its container; else ""."""
     if not _address():
-        return ""
+        return CONTAINER_START_LINE if in_container() else ""
     for place in text_or_empty(cgroup).split():
         unit = place.rpartition("/")[2]
         if unit.endswith(".service"):

@@ -5,6 +5,7 @@ It runs the commands that a person would type, and explains what they do.
 
 from __future__ import annotations
 
+import os
 import shutil
 import signal
 import subprocess
@@ -30,6 +31,7 @@ from collective.cli.demo.playback import Pacing, Playback, play
 from collective.cli.printing import print_json
 from collective.core.errors import CollectiveError
 from collective.core.sizes import format_size
+from collective.daemon.container import CONTAINER_VARIABLE
 
 FILM_ADDRESS = "/media/movies/film.mkv"
 SAMPLE_ADDRESS = "/media/movies/sample.bin"
@@ -60,6 +62,7 @@ def demo(film: Path | None, stop_instead: bool, stream: bool, keep: bool, as_jso
     """Run three homes on this machine, play a film from one, and kill it half-way. Takes about a minute."""
     console = Console(stderr=as_json, highlight=False, soft_wrap=True)
     began = time.monotonic()
+    os.environ.pop(CONTAINER_VARIABLE, None)  # its homes need no volume
     for number in _ENDING:  # all end it as Ctrl-C does, so that everything started is stopped
         signal.signal(number, signal.default_int_handler)
     with ExitStack() as ending:

@@ -49,7 +49,7 @@ FLUSH_SECONDS = 24 * 3600.0  # the mount gives up by itself when its uploads fai
 RECONNECT_SECONDS = 1.0  # a mount dials at least this often
 STOP_SECONDS = 2.0
 LEASES_PER_RECALL = 1024  # 47 KiB at most, of the 64 that a request may have
-_SILENT = "its process is suspended or hangs"
+_SILENT = "its process is suspended, hangs, or cannot reach the coordinator's data port"
 _SESSION = "lease session"
 
 

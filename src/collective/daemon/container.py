@@ -1,0 +1,28 @@
+"""Running in the image of `deploy/Dockerfile`, which loses all but its volumes when the container is made anew."""
+
+from __future__ import annotations
+
+import os
+from pathlib import Path
+
+from collective.core.errors import Misconfigured
+from collective.core.mount_table import MOUNT_TABLE, read_mount_table
+
+CONTAINER_VARIABLE = "COLLECTIVE_CONTAINER"
+CONTAINER_START_LINE = "docker compose up -d"
+
+
+def in_container() -> bool:
+    return bool(os.environ.get(CONTAINER_VARIABLE))
+
+
+def check_on_volume(folder: Path, variable: str, usual: str) -> None:
+    """For a folder that is about to get keys or chunks. Raises: Misconfigured."""
+    if not in_container():
+        return
+    whole = Path(os.path.realpath(folder))
+    if {whole, *whole.parents[:-1]}.isdisjoint(mount.mountpoint for mount in read_mount_table(MOUNT_TABLE)):
+        raise Misconfigured(
+            f"{folder} is on no volume, and would be lost with the container",
+            f"leave {variable} unset, and name the machine's folder under volumes: - /mnt/FOLDER:{usual}",
+        )
