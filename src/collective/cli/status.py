@@ -98,7 +98,7 @@ def _print_findings(document: dict[str, Any]) -> None:
 def _mount_line(mount: dict[str, Any]) -> str:
     # no number: `pending` counts journal records, of which one file has thousands
     waiting = "changes on the way" if mount["pending"] else "everything handed over"
-    if mount.get("outdated"):
+    if mount.get("outdated") and not mount.get("read_only"):
         waiting = "may have unsent changes"
     trouble = f": {mount['trouble']}" if mount.get("trouble") else ""  # a mount of an older version says nothing
     return f"mount {mount['directory']}  {waiting}{trouble}"

@@ -198,7 +198,7 @@ def pending(
     unreadable = unreadable_notes(home.mounts) + [
         f"the mount at {row['directory']} may have unsent changes: {row['trouble']}"
         for row in home.read_mounts()
-        if row.get("outdated")
+        if row.get("outdated") and not row.get("read_only")
     ]
     for line in unreadable:
         note(line)

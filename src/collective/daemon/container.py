@@ -16,7 +16,7 @@ def in_container() -> bool:
     return bool(os.environ.get(CONTAINER_VARIABLE))
 
 
-def check_on_volume(folder: Path, variable: str, usual: str) -> None:
+def check_on_volume(folder: Path, settings: str, usual: str) -> None:
     """For a folder that is about to get keys or chunks. Raises: Misconfigured."""
     if not in_container():
         return
@@ -24,5 +24,6 @@ def check_on_volume(folder: Path, variable: str, usual: str) -> None:
     if {whole, *whole.parents[:-1]}.isdisjoint(mount.mountpoint for mount in read_mount_table(MOUNT_TABLE)):
         raise Misconfigured(
             f"{folder} is on no volume, and would be lost with the container",
-            f"leave {variable} unset, and name the machine's folder under volumes: - /mnt/FOLDER:{usual}",
+            f"leave out {settings}, and name the machine's folder under volumes: - /mnt/FOLDER:{usual};"
+            f" for a trial, set {CONTAINER_VARIABLE} to nothing",
         )

@@ -26,7 +26,7 @@ from collective.core.processes import continue_line, is_suspended, process_start
 from collective.core.schema import SCHEMA_VERSION, has_older_schema
 from collective.core.unix_sockets import socket_address
 from collective.core.whole_files import replace_file, text_or_empty
-from collective.daemon.container import CONTAINER_START_LINE, check_on_volume
+from collective.daemon.container import CONTAINER_START_LINE, check_on_volume, in_container
 
 EMBEDDED_NODE = "node-01"  # the one that a coordinator starts itself
 ADDITIONS = "additions.json"  # in `unfinished`: the files to delete if its move into the home is interrupted
@@ -163,8 +163,9 @@ class HomeFolder:
             options = kept or "coordinator --federation --storage 1TB"
             return f"{self.command_line} {options}{' --come-back' if self.has_left() else ''}"
         if self.has_left():  # a unit takes no further option
-            sudo = "" if kept.startswith("systemctl") else "sudo "
-            return f"{sudo}rm {shlex.quote(str(self.path / 'left'))} && {kept}"
+            remove = "rm" if kept.startswith("systemctl") else "sudo rm"
+            remove = "docker compose run --rm --entrypoint rm SERVICE" if in_container() else remove
+            return f"{remove} {shlex.quote(str(self.path / 'left'))} && {kept}"
         return kept
 
     def note_start(self, line: str) -> None:
@@ -244,11 +245,7 @@ class HomeFolder:
             raise Misconfigured(
                 f"{self.path} belongs to an enrolled machine, whose keys lie there", "choose another one with --home"
             )
-        self.check_on_volume()
-
-    def check_on_volume(self) -> None:
-        """Before keys are made here. Raises: Misconfigured."""
-        check_on_volume(self.path, "COLLECTIVE_HOME", "/configs")
+        check_on_volume(self.path, "--home and COLLECTIVE_HOME", "/configs")
 
     def check(self) -> None:
         """Raises: Misconfigured when no component was ever set up here."""

@@ -298,7 +298,6 @@ async def enrol(home: Home, code: KnownCode, *, displaces: bool = False) -> Peer
             "choose another one with --home; if that home is gone, as after `recover --stolen`, remove its certificate,"
             f" repeat this command, and enrol {name} again too: rm {quote(str(home.identity / f'{name}.crt'))}",
         )
-    home.check_on_volume()
     ensure_private_directory(home.path)
     join = request_to_enrol(home.identity, code.keys, offer)
     try:

@@ -271,7 +271,7 @@ async def _open_disk(home: HomeFolder, settings: NodeSettings, ca_key_hash: byte
             "give --storage-path a folder on a disk",
         )
     if expected is None:
-        await asyncio.to_thread(check_on_volume, folder, "STORAGE_PATH", "/storage")
+        await asyncio.to_thread(check_on_volume, folder, "--storage-path and STORAGE_PATH", "/storage")
     branches = await asyncio.to_thread(paths_on_branches, folder)
     if expected is None or len(branches) > 1:  # a pool's marker is that of one branch
         await asyncio.to_thread(refuse_other_owner, folder, ca_key_hash)

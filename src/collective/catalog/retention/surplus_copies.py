@@ -11,7 +11,7 @@ The owner's own copy goes in this way too where files may leave its home (retent
 
 from __future__ import annotations
 
-from collections.abc import Container, Iterable, Sequence
+from collections.abc import Callable, Container, Iterable, Sequence
 
 from collective.catalog.feeds.writer import FeedWriter
 from collective.catalog.holdings import lose, snapshot_versions
@@ -66,16 +66,22 @@ def give_up(writer: FeedWriter, versions: Sequence[Version], in_step: Container[
     return sorted(set(versions) - set(going))
 
 
-def split_unpinned(writer: FeedWriter, versions: Iterable[Version]) -> tuple[set[Version], set[Version]]:
-    """Of versions whose pin has ended: those that are whole here, and those of which a download may have left chunks.
+def split_unpinned(
+    writer: FeedWriter, versions: Iterable[Version], unneeded_size: Callable[[bytes], int | None]
+) -> tuple[set[Version], set[Version]]:
+    """Of versions whose pin has ended: those that are whole here, and the others that have unneeded chunks here.
     What is pinned again, placed here or released is in neither."""
     reader, whole, begun = writer.reader, set[Version](), set[Version]()
     live = "SELECT 1 FROM versions WHERE feed_id = ? AND version_id = ? AND NOT released"
     for version in versions:
         if not writer.database.has(live, *version) or missing_pages(reader, *version) or is_pinned(writer, version[1]):
             continue
-        if writer.own_domain not in reader.placed_members(*version):
-            (whole if writer.own_domain in reader.holders(*version) else begun).add(version)
+        if writer.own_domain in reader.placed_members(*version):
+            continue
+        if writer.own_domain in reader.holders(*version):
+            whole.add(version)
+        elif any(map(unneeded_size, reader.chunk_ids(reader.committed_layout(*version)))):
+            begun.add(version)
     return whole, begun
 
 

@@ -313,6 +313,7 @@ def _figures(parts: _Parts) -> dict[str, object]:
     return {
         "directory": str(settings.mountpoint),
         "merged": [[os.fsdecode(path), owner] for path, owner in settings.merged],
+        "read_only": settings.read_only,
         "cache": None
         if cache is None
         else {

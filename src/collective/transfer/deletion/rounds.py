@@ -15,6 +15,7 @@ import asyncio
 import math
 from collections.abc import Awaitable, Callable, Set
 from dataclasses import dataclass, field
+from itertools import groupby
 
 from collective.catalog import Catalog
 from collective.catalog.adopted_datastores import release_replaced
@@ -262,7 +263,7 @@ class Deletion:
             self.held_back_bytes, self.held_back_for = found.held_back_bytes, tuple(sorted(found.lacking_lists))
             own = {store.feed_id for store in self.catalog.reader.own_datastores()}
             unpinned = set(self._unpinned)
-            whole, gone = await asyncio.to_thread(split_unpinned, self.catalog.writer, unpinned)
+            whole, gone = await asyncio.to_thread(split_unpinned, self.catalog.writer, unpinned, chunks.size_of)
             for part in by_count(found.surplus, GIVEN_UP_AT_ONCE):  # no home counts on them when they are deleted
                 staying = await self.catalog.change(give_up, part, self.in_step())
                 self._has_kept_surplus |= bool(staying)
@@ -273,11 +274,7 @@ class Deletion:
                 await asyncio.to_thread(unneeded.keep_chunks, self.catalog.writer, chunks, staying)
                 self.catalog.notifier.notify()
             self._unpinned -= unpinned - whole - gone
-            if gone and self.spot_check and await self.spot_check(gone):
-                found.listed |= await asyncio.to_thread(unneeded.chunks_of, self.catalog.writer, gone)
-                self._unpinned -= gone
-            elif gone:  # a later round asks again
-                self._has_kept_surplus = True
+            found.listed |= await self._chunks_shown_elsewhere(gone)
             await in_slices(self.catalog.write, unneeded.note_found(self.catalog.writer, chunks, found))
             freed = await self._delete_due(before, bases, found)
             await in_slices(self.catalog.write, unneeded.note_done(self.catalog.writer, found, self.guard.is_kept))
@@ -290,6 +287,16 @@ class Deletion:
             await self.nodes.refresh()
             self.catalog.observer.info("deletion.freed", size_bytes=freed, left_bytes=left.size_bytes)
         return freed
+
+    async def _chunks_shown_elsewhere(self, unpinned: Set[Version]) -> set[bytes]:
+        """Of the versions whose DataStore passes a spot check. For the others a later round asks again."""
+        shown = set[Version]()
+        for _, versions in groupby(sorted(unpinned), lambda version: version[0]):
+            if self.spot_check and await self.spot_check(of_store := set(versions)):
+                shown |= of_store
+        self._unpinned -= shown
+        self._has_kept_surplus |= shown != unpinned
+        return await asyncio.to_thread(unneeded.chunks_of, self.catalog.writer, shown) if shown else set()
 
     async def _delete_due(self, chains_before: Set[tuple[str, ...]], bases_before: Set[bytes], found: Garbage) -> int:
         freed = 0
