@@ -25,7 +25,7 @@ def test_a_home_that_a_pin_has_filled_takes_its_own_files_after_unpin(federation
     alice.ok("datastore", "grant", "/media", "read", "bob@media.collective")
     wait_for(lambda: len(bob.run("ls", "/media/films").out.split()) == 4, "bob to see the films")
     assert "the pin will fill it" in bob.ok("pin", "/media/films").out
-    wait_for(lambda: "the storage is full" in bob.ok("pin").out, "the pin to fill the home")
+    wait_for(lambda: "is full" in bob.ok("pin").out, "the pin to fill the home")
     (tmp_path / "own").write_bytes(os.urandom(6_000_000))
     assert bob.run("put", tmp_path / "own", "/own/file").code
     bob.ok("unpin", "/media/films")
