@@ -119,8 +119,13 @@ def put_until(stopping: threading.Event, home: Home, source: Path, ledger: dict[
             ledger[name] = digest(content)
 
 
-def is_settled(home: Home) -> bool:
-    return not home.run("health", "check").code and not any(row["pending"] for row in home.status()["mounts"])
+def are_settled(homes: list[Home]) -> bool:
+    """In the order in which a file travels, so that none passes between two looks."""
+    return (
+        not any(row["pending"] for home in homes for row in home.status()["mounts"])
+        and not any(home.ok("pending", "--json").json["pending"] for home in homes)
+        and not any(home.run("health", "check").code for home in homes)
+    )
 
 
 def cut_again_and_again(tmp_path: Path, kind: str, cuts: int, seed: int) -> None:
@@ -166,7 +171,7 @@ def cut_again_and_again(tmp_path: Path, kind: str, cuts: int, seed: int) -> None
         assert "/audited" in homes[0].ok("audit").out
         homes[0].ok("audit", "--verify")
         try:
-            wait_for(lambda: all(map(is_settled, homes)), "both homes to be healthy", 120)
+            wait_for(lambda: are_settled(homes), "both homes to be healthy", 120)
         except AssertionError as error:
             raise AssertionError("\n".join([str(error), *(home.run("status").out for home in homes)])) from error
         for home, other in homes, reversed(homes):  # each has every file, also those that were not synced
