@@ -6,16 +6,23 @@ import os
 from pathlib import Path
 
 import pytest
-from support.homes import Federation, wait_for
+from support.homes import Federation, Home, wait_for
 
 
-@pytest.mark.long
-def test_a_home_that_a_pin_has_filled_takes_its_own_files_after_unpin(federation: Federation, tmp_path: Path) -> None:
+@pytest.fixture
+def pair(federation: Federation) -> tuple[Home, Home]:
+    """alice, and bob with 20 MB."""
     alice = federation.found("alice")
     alice.start()
     bob = federation.join("bob", storage="20MB")
     bob.start()
     federation.connected()
+    return alice, bob
+
+
+@pytest.mark.long
+def test_a_home_that_a_pin_has_filled_takes_its_own_files_after_unpin(pair: tuple[Home, Home], tmp_path: Path) -> None:
+    alice, bob = pair
     (films := tmp_path / "films").mkdir()
     for name in "abcd":
         (films / name).write_bytes(os.urandom(6_000_000))
@@ -33,12 +40,8 @@ def test_a_home_that_a_pin_has_filled_takes_its_own_files_after_unpin(federation
 
 
 @pytest.mark.long
-def test_an_unpinned_copy_stays_while_its_owner_cannot_show_its_own(federation: Federation, tmp_path: Path) -> None:
-    alice = federation.found("alice")
-    alice.start()
-    bob = federation.join("bob", storage="20MB")
-    bob.start()
-    federation.connected()
+def test_an_unpinned_copy_stays_while_its_owner_cannot_show_its_own(pair: tuple[Home, Home], tmp_path: Path) -> None:
+    alice, bob = pair
     (tmp_path / "film").write_bytes(os.urandom(19_300_000))
     alice.ok("datastore", "create", "/media", "--replicas", "1")
     alice.ok("put", tmp_path / "film", "/media/film")

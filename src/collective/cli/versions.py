@@ -195,12 +195,12 @@ def pending(
         raise click.UsageError("write --discard with the numbers that `collective pending` lists, or --discard --all")
     home = current_folder()
     home.check_no_other_path()  # its journals would look abandoned
-    unreadable = unreadable_notes(home.mounts) + [
+    unknown = unreadable_notes(home.mounts) + [
         f"the mount at {row['directory']} may have unsent changes: {row['trouble']}"
         for row in home.read_mounts()
         if row.get("outdated") and not row.get("read_only")
     ]
-    for line in unreadable:
+    for line in unknown:
         note(line)
     if save is not None:
         if discarded or dry_run or retry:
@@ -234,7 +234,7 @@ def pending(
             count += _discard(home, refused)
         print_result({"discarded": count}, [f"Discarded {count}."])
         return
-    _print_pending(home, unsent_journals, numbers, all_refused=every, is_incomplete=bool(unreadable))
+    _print_pending(home, unsent_journals, numbers, all_refused=every, is_incomplete=bool(unknown))
     check_journal_disk(home.mounts)
 
 

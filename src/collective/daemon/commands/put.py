@@ -11,7 +11,7 @@ import asyncio
 import os
 import stat
 from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping, Sequence
-from contextlib import nullcontext, suppress
+from contextlib import contextmanager, nullcontext, suppress
 from dataclasses import dataclass, field, replace
 from itertools import groupby
 from pathlib import Path
@@ -223,18 +223,12 @@ async def put_path(
             parts, existing = _by_datastore(side, files, owner)
         finally:  # a rename may be why a path lies in no DataStore
             _check_destinations(files, options.destinations, _places(side.reader, owner))
-        try:
+        with _reporting_early_end(removal, result, options.on_stopped):
             for store, part in parts:
                 put = _Put(control, side, store, owner, options, result, progress, removal, level_timeout_seconds)
                 if options.exact and store.readable:
                     await put.prepare_exact(file for file in part if file.path != path)
                 stored += await put.run(part)
-        except BaseException:
-            if removal is not None:
-                removal.stop()
-                for line in (*_moved_so_far(removal), *result.replaced.notes()):
-                    options.on_stopped(line)
-            raise
         result.notes += result.replaced.notes()
         if removal is not None:
             await asyncio.to_thread(removal.remove_folders, existing)
@@ -258,11 +252,23 @@ async def put_path(
     return result
 
 
-def _moved_so_far(removal: SourceRemoval) -> Iterator[str]:
-    if removal.removed:
-        yield f"stored and removed here so far: {format_count(removal.removed, 'file')}; the same command goes on"
-    if removal.still_linked:
-        yield f"hard links outside the folder keep the space of {removal.still_linked} in use"
+@contextmanager
+def _reporting_early_end(
+    removal: SourceRemoval | None, result: PutResult, tell: Callable[[str], None]
+) -> Iterator[None]:
+    """If an error or Ctrl-C ends a move, say what it has removed and replaced: no summary follows."""
+    try:
+        yield
+    except BaseException:
+        if removal is not None:
+            removal.stop()
+            if count := removal.removed:
+                tell(f"stored and removed here so far: {format_count(count, 'file')}; the same command goes on")
+            if removal.still_linked:
+                tell(f"hard links outside the folder keep the space of {removal.still_linked} in use")
+            for line in result.replaced.notes():
+                tell(line)
+        raise
 
 
 def _add_late_answers(reader: Reader, stored: list[_CommittedBatch], began_nanoseconds: int, result: PutResult) -> None:

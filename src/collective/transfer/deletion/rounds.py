@@ -263,18 +263,18 @@ class Deletion:
             self.held_back_bytes, self.held_back_for = found.held_back_bytes, tuple(sorted(found.lacking_lists))
             own = {store.feed_id for store in self.catalog.reader.own_datastores()}
             unpinned = set(self._unpinned)
-            whole, gone = await asyncio.to_thread(split_unpinned, self.catalog.writer, unpinned, chunks.size_of)
+            whole, unheld = await asyncio.to_thread(split_unpinned, self.catalog.writer, unpinned, chunks.size_of)
             for part in by_count(found.surplus, GIVEN_UP_AT_ONCE):  # no home counts on them when they are deleted
                 staying = await self.catalog.change(give_up, part, self.in_step())
                 self._has_kept_surplus |= bool(staying)
                 # nobody asked for these copies; or others showed the same bytes (transfer/replicas/overflow)
                 at_once = {one for one in part if one in unpopular or one[0] in own} - {*staying}
-                gone |= whole.intersection(part) - {*staying}
+                unheld |= whole.intersection(part) - {*staying}
                 found.listed |= await asyncio.to_thread(unneeded.chunks_of, self.catalog.writer, at_once)
                 await asyncio.to_thread(unneeded.keep_chunks, self.catalog.writer, chunks, staying)
                 self.catalog.notifier.notify()
-            self._unpinned -= unpinned - whole - gone
-            found.listed |= await self._chunks_shown_elsewhere(gone)
+            self._unpinned -= unpinned - whole - unheld
+            found.listed |= await self._chunks_shown_elsewhere(unheld)
             await in_slices(self.catalog.write, unneeded.note_found(self.catalog.writer, chunks, found))
             freed = await self._delete_due(before, bases, found)
             await in_slices(self.catalog.write, unneeded.note_done(self.catalog.writer, found, self.guard.is_kept))

@@ -104,7 +104,7 @@ class OutboxSender:
     coordinators: PeerCalls
     reachable: Callable[[str], int]
     commit_own: CommitOwn | None = None
-    shut_out: Callable[[], str] = str
+    shut_out: Callable[[], str] = lambda: ""
     _queues: dict[bytes, _Queue] = field(default_factory=lambda: defaultdict(_Queue))
     _sending: TasksByKey[bytes, None] = field(default_factory=TasksByKey)
     _noting: Tasks = field(default_factory=Tasks)
