@@ -11,6 +11,7 @@ import click
 import pytest
 
 from collective.cli.main import collective
+from collective.core import mount_table
 from collective.core.errors import Misconfigured
 from collective.daemon import container
 from collective.daemon.config import COORDINATOR_VARIABLES, NODE_VARIABLES, load_coordinator_config, load_node_config
@@ -74,13 +75,17 @@ def test_the_image_has_certificate_authorities() -> None:
 def test_the_image_keeps_new_homes_on_volumes(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     assert f" {container.CONTAINER_VARIABLE}=1" in (DEPLOY / "Dockerfile").read_text()
     table = tmp_path / "mountinfo"
-    table.write_text(f"1 0 0:9 / / rw - overlay overlay rw\n2 1 8:1 /a {tmp_path}/configs rw - ext4 /dev/sda1 rw\n")
-    monkeypatch.setattr(container, "MOUNT_TABLE", table)
+    table.write_text(
+        f"1 0 0:9 / / rw - overlay overlay rw\n2 1 8:1 /a {tmp_path}/configs rw - ext4 /dev/sda1 rw\n"
+        f"3 1 0:7 / {tmp_path}/run rw - tmpfs tmpfs rw\n"
+    )
+    monkeypatch.setattr(mount_table, "MOUNT_TABLE", table)
     Home(tmp_path / "elsewhere").check_unused()
     monkeypatch.setenv(container.CONTAINER_VARIABLE, "1")
     for name in ("configs", "configs/inside"):
         Home(tmp_path / name).check_unused()
-    with pytest.raises(Misconfigured, match="on no volume"):
-        Home(tmp_path / "elsewhere").check_unused()
+    for name in ("elsewhere", "run/home"):
+        with pytest.raises(Misconfigured, match="on no volume"):
+            Home(tmp_path / name).check_unused()
     (home := Home(tmp_path)).note_start(unit_start_line())
     assert home.start_line == "docker compose up -d"

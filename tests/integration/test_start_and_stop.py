@@ -11,6 +11,7 @@ from pathlib import Path
 
 import pytest
 from support.homes import Federation, wait_for
+from support.pools import memory_disk
 from support.poor_machine import unavailable
 
 from collective.catalog import FolderHeadKeeper
@@ -215,3 +216,23 @@ def test_commands_know_the_disk_of_a_stopped_coordinator(federation: Federation,
     checks = [check for check in alice.run("doctor", "--json").json["checks"] if check["subject"] == "disk"]
     assert checks[-1]["message"].startswith(str(disk))
     assert checks[-1]["state"] != "error"
+
+
+@pytest.mark.long
+def test_a_home_in_memory_is_warned_of_and_can_move(federation: Federation, tmp_path: Path) -> None:
+    """As on Unraid, whose root file system lies in memory."""
+    with memory_disk(tmp_path / "memory", 1 << 30) as memory:
+        federation.root = memory
+        alice = federation.found("alice", storage="100MB")
+        alice.prefix = ["env", "TMPDIR=/var/tmp"]
+        alice.start()
+        alice.ok("datastore", "create", "/media", "--replicas", "1")
+        alice.ok("put", __file__, "/media/film")
+        assert {"disk-volatile", "home-disk-volatile"} <= {one["kind"] for one in alice.status()["findings"]}
+        alice.stop()
+        subprocess.run(["cp", "-a", alice.path, tmp_path / "moved"], check=True)
+    alice.path = tmp_path / "moved"
+    (alice.path / "heads/place").unlink()
+    alice.start()
+    alice.ok("get", "/media/film", tmp_path / "got")
+    assert not [one for one in alice.status()["findings"] if "volatile" in one["kind"]]

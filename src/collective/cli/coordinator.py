@@ -12,6 +12,7 @@ import click
 from collective.cli.arguments import Pasted, address_option, complete_folder, config_option, current_home, typed_options
 from collective.cli.join_by_invite import print_waiting
 from collective.cli.printing import note
+from collective.core.mount_table import is_volatile
 from collective.core.sizes import parse_size
 from collective.daemon.config_values import http_place
 from collective.daemon.coordinator.context import CoordinatorSettings
@@ -128,6 +129,8 @@ def coordinator(
             if bool(os.environ.get("FEDERATION_DOMAIN")) != bool(os.environ.get("MEMBER_DOMAIN")):
                 note("founding a federation needs both FEDERATION_DOMAIN and MEMBER_DOMAIN")
             home.check()
+        if is_volatile(home.path):
+            note(f"{home.path} lies in memory, and is lost at a restart: `collective status` says how to move it")
         config = home.config()
         section = config.coordinator
         grpc_address = _place(listen or section.listen or (EVERYWHERE_BY_DEFAULT if federation else "127.0.0.1"))

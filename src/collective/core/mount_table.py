@@ -8,6 +8,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 MOUNT_KIND = "fuse.collective"
+MEMORY_KINDS = frozenset({"tmpfs", "ramfs", "rootfs"})
 MOUNT_TABLE = Path("/proc/self/mountinfo")
 LOCKS = Path("/proc/locks")
 MAX_LINKS = 40  # symbolic links that lead to each other, as in the kernel
@@ -71,11 +72,26 @@ def read_mount_table(table: Path) -> list[MountEntry]:
     return found
 
 
+def mount_around(directory: Path) -> MountEntry | None:
+    """The mount in which a `real_directory` lies; None in a chroot, whose root the table need not list."""
+    above = [entry for entry in read_mount_table(MOUNT_TABLE) if entry.mountpoint in (directory, *directory.parents)]
+    return max(reversed(above), key=lambda entry: len(entry.mountpoint.parts), default=None)
+
+
 def library_around(directory: Path) -> MountEntry | None:
     """The mount of a library in which a `real_directory` lies, if it does."""
-    above = [entry for entry in read_mount_table(MOUNT_TABLE) if entry.mountpoint in (directory, *directory.parents)]
-    around = max(reversed(above), key=lambda entry: len(entry.mountpoint.parts), default=None)
+    around = mount_around(directory)
     return around if around is not None and around.kind == MOUNT_KIND else None
+
+
+def is_volatile(directory: Path) -> bool:
+    """Whether a folder lies in memory, as all outside the disks does on Unraid, and may be taken for a durable one.
+    Nobody takes the folder for temporary files for that."""
+    whole = real_directory(directory)
+    if whole.is_relative_to(real_directory(Path(os.environ.get("TMPDIR") or "/tmp"))):
+        return False
+    around = mount_around(whole)
+    return around is not None and around.kind in MEMORY_KINDS
 
 
 def _unescape(text: str) -> str:

@@ -6,7 +6,7 @@ import os
 from pathlib import Path
 
 from collective.core.errors import Misconfigured
-from collective.core.mount_table import MOUNT_TABLE, read_mount_table
+from collective.core.mount_table import MEMORY_KINDS, mount_around, real_directory
 
 CONTAINER_VARIABLE = "COLLECTIVE_CONTAINER"
 CONTAINER_START_LINE = "docker compose up -d"
@@ -20,8 +20,8 @@ def check_on_volume(folder: Path, settings: str, usual: str) -> None:
     """For a folder that is about to get keys or chunks. Raises: Misconfigured."""
     if not in_container():
         return
-    whole = Path(os.path.realpath(folder))
-    if {whole, *whole.parents[:-1]}.isdisjoint(mount.mountpoint for mount in read_mount_table(MOUNT_TABLE)):
+    around = mount_around(real_directory(folder))
+    if around is None or around.mountpoint == Path("/") or around.kind in MEMORY_KINDS:
         raise Misconfigured(
             f"{folder} is on no volume, and would be lost with the container",
             f"leave out {settings}, and name the machine's folder under volumes: - /mnt/FOLDER:{usual};"

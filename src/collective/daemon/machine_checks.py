@@ -18,7 +18,7 @@ from collective.catalog.state.integrity import check_database
 from collective.core.disk_errors import HUNG_HINT, INODES_HINT, lacks_inodes
 from collective.core.disk_threads import unless_hung
 from collective.core.errors import CollectiveError
-from collective.core.mount_table import find_mount
+from collective.core.mount_table import find_mount, mount_around
 from collective.core.pools import available_bytes, branches_of
 from collective.core.sizes import format_size
 from collective.daemon.container import CONTAINER_START_LINE, in_container
@@ -152,8 +152,7 @@ def _disk(path: Path, *, holds_database: bool) -> Check:
         return Check("disk", "error", f"{path} is not there", "is the disk mounted?")
     if not os.access(path, os.W_OK):
         return Check("disk", "error", f"{path} cannot be written", "look at its owner, and how it is mounted")
-    whole = path.resolve()
-    place = next((entry for folder in (whole, *whole.parents) if (entry := find_mount(folder))), None)
+    place = mount_around(path.resolve())
     if holds_database and place is not None and place.kind in NETWORK_FILE_SYSTEMS:
         message = f"{path} is on another machine ({place.kind}), where SQLite's locks and WAL do not work"
         return Check("disk", "error", message, "keep the home on a local disk")

@@ -21,7 +21,7 @@ from collective.core.disk_threads import SPIN_UP_SECONDS, ElasticPool
 from collective.core.errors import CollectiveError, Misconfigured
 from collective.core.file_lookup import exists
 from collective.core.full_seconds import sleep_about
-from collective.core.mount_table import library_around, real_directory
+from collective.core.mount_table import is_volatile, library_around, real_directory
 from collective.core.observe import Observer
 from collective.core.pools import paths_on_branches
 from collective.core.whole_files import replace_file, text_or_empty
@@ -115,6 +115,7 @@ async def run_node(
             untrusted.members, [(machine.member, machine.key_hash) for machine in untrusted.machines]
         ),
         scrubber.state if store.backend.is_scrubbed else None,
+        not bucket_of(settings.storage_path)[0] and await asyncio.to_thread(is_volatile, Path(settings.storage_path)),
     )
     server = DataServer(credentials, trust, node_handlers(service), clock=clock, observer=observer)
     try:

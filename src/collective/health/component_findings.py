@@ -19,6 +19,7 @@ from collective.core.clock import SKEW_HINT, SKEW_SECONDS
 from collective.core.disk_errors import INODES_HINT, disk_error
 from collective.core.errors import CollectiveError, Full, Unreachable, names_removal
 from collective.core.layout import CHACHA20_POLY1305
+from collective.core.mount_table import is_volatile
 from collective.core.processes import continue_line
 from collective.core.sizes import format_count, format_size, format_skew, format_span
 from collective.gossip import State
@@ -138,6 +139,10 @@ def _disk_findings(name: str, status: lane_pb2.NodeStatusReply, *, is_bucket: bo
         times = format_count(status.disk_errors, "time")
         failed = f"failed {times} since the node started, last: {status.last_disk_error}"
         yield Finding("warning", f"the {storage} of {name} {failed}", errors_mend, "disk-errors", name)
+    if status.is_volatile:
+        what = f"{name} loses its chunks when its machine restarts: {status.storage_path} lies in memory"
+        mend = "stop the node, copy that folder to a disk with `rsync -a`, and name the copy with --storage-path"
+        yield Finding("warning", what, mend, "disk-volatile", name)
     if status.quarantined_count:
         broken = format_count(status.quarantined_count, "broken chunk")
         yield Finding("warning", f"{name} set {broken} aside", broken_mend, "chunks-broken", name)
@@ -413,6 +418,14 @@ def mount_findings(unserved: Mapping[str, int]) -> Iterable[Finding]:
 
 def home_disk_findings(home: Path, write_delay_seconds: float = 0.0) -> Iterable[Finding]:
     """The disk with the database, which need not be that of a storage node."""
+    if is_volatile(home):
+        yield Finding(
+            "warning",
+            f"this home loses its keys and its database when the machine restarts: {home} lies in memory",
+            "stop the coordinator, copy that folder to a disk with `cp -a`, remove heads/place in the copy, and name"
+            " the copy with --home",
+            "home-disk-volatile",
+        )
     if write_delay_seconds > HOME_DISK_SLOW_SECONDS:
         yield Finding(
             "warning",

@@ -1205,6 +1205,7 @@ class NodeStatusReply(_message.Message):
     READ_BYTES_FIELD_NUMBER: _builtins.int
     SCRUB_FIELD_NUMBER: _builtins.int
     CLOCK_AHEAD_SECONDS_FIELD_NUMBER: _builtins.int
+    IS_VOLATILE_FIELD_NUMBER: _builtins.int
     capacity_bytes: _builtins.int
     used_bytes: _builtins.int
     free_bytes: _builtins.int
@@ -1237,6 +1238,8 @@ class NodeStatusReply(_message.Message):
     """by other members' mounts and commands since the last reply"""
     clock_ahead_seconds: _builtins.int
     """of the node's clock, against the request's"""
+    is_volatile: _builtins.bool
+    """its chunks lie in memory"""
     @_builtins.property
     def missing_chunks(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]:
         """set aside as broken and not here again; up to 1,024 of them"""
@@ -1274,10 +1277,11 @@ class NodeStatusReply(_message.Message):
         read_bytes: _builtins.int = ...,
         scrub: Global___ScrubState | None = ...,
         clock_ahead_seconds: _builtins.int = ...,
+        is_volatile: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["loop", b"loop", "scrub", b"scrub"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["capacity_bytes", b"capacity_bytes", "chunk_count", b"chunk_count", "clock_ahead_seconds", b"clock_ahead_seconds", "copied_bytes", b"copied_bytes", "disk_errors", b"disk_errors", "disk_room_bytes", b"disk_room_bytes", "file_system", b"file_system", "free_bytes", b"free_bytes", "instance_id", b"instance_id", "is_read_only", b"is_read_only", "lacks_inodes", b"lacks_inodes", "last_disk_error", b"last_disk_error", "last_disk_hint", b"last_disk_hint", "loop", b"loop", "missing_chunks", b"missing_chunks", "quarantined_count", b"quarantined_count", "read_bytes", b"read_bytes", "received_bytes", b"received_bytes", "reserve_bytes", b"reserve_bytes", "scrub", b"scrub", "served_bytes", b"served_bytes", "storage_path", b"storage_path", "store_fault", b"store_fault", "used_bytes", b"used_bytes"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["capacity_bytes", b"capacity_bytes", "chunk_count", b"chunk_count", "clock_ahead_seconds", b"clock_ahead_seconds", "copied_bytes", b"copied_bytes", "disk_errors", b"disk_errors", "disk_room_bytes", b"disk_room_bytes", "file_system", b"file_system", "free_bytes", b"free_bytes", "instance_id", b"instance_id", "is_read_only", b"is_read_only", "is_volatile", b"is_volatile", "lacks_inodes", b"lacks_inodes", "last_disk_error", b"last_disk_error", "last_disk_hint", b"last_disk_hint", "loop", b"loop", "missing_chunks", b"missing_chunks", "quarantined_count", b"quarantined_count", "read_bytes", b"read_bytes", "received_bytes", b"received_bytes", "reserve_bytes", b"reserve_bytes", "scrub", b"scrub", "served_bytes", b"served_bytes", "storage_path", b"storage_path", "store_fault", b"store_fault", "used_bytes", b"used_bytes"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

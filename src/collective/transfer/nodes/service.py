@@ -86,6 +86,7 @@ class NodeService:
     limits: NodeLimits = field(default_factory=NodeLimits)
     shut_out: Callable[[lane_pb2.Untrusted], None] = lambda untrusted: None
     scrub: Callable[[], lane_pb2.ScrubState] | None = None
+    is_volatile: bool = False
     served_bytes: int = 0
     received_bytes: int = 0
     _written: dict[bytes, int] = field(default_factory=lambda: BoundedMap(UPLOADS_KEPT))  # upload id -> encrypted bytes
@@ -392,7 +393,7 @@ class NodeService:
         status.clock_ahead_seconds = int(self.policy.ahead_seconds(self.clock))
         status.served_bytes, status.received_bytes = self.served_bytes, self.received_bytes
         status.copied_bytes, status.read_bytes = self._uplink.copies.take(), self._uplink.reads.take()
-        status.storage_path = self.storage_path
+        status.storage_path, status.is_volatile = self.storage_path, self.is_volatile
         status.missing_chunks.extend(self.store.missing(request.missing_after, MISSING_PER_REPLY))
         status.loop.CopyFrom(self.loop())
         if self.scrub is not None:
