@@ -28,7 +28,7 @@ from collective.catalog.tree.operations import ROOT_NUMBER
 from collective.chunks import compute_layout_hash, page_name
 from collective.core.errors import Conflict
 from collective.core.layout import ChunkReference, encode_page
-from collective.health.component_findings import lost_file_findings, lost_files
+from collective.health.lost_files import lost_file_findings, lost_files
 from collective.wire import control_pb2, feed_pb2, submit_pb2
 
 ALICE, BOB = "alice.media.collective", "bob.media.collective"

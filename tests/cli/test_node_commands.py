@@ -11,7 +11,7 @@ from click.testing import CliRunner
 from collective.cli import enroll, storage
 from collective.core.errors import NotFound, Unreachable
 from collective.daemon.home_folder import HomeFolder
-from collective.health.component_findings import unregistered_findings
+from collective.health.node_findings import unregistered_findings
 from collective.wire import admission_pb2, control_pb2
 
 AWAY = [vars(finding) for finding in unregistered_findings(["node-02@alice.media.collective"], {})]

@@ -24,9 +24,8 @@ from collective.daemon.event_loop_monitor import LoopWatch
 from collective.daemon.home import Home
 from collective.daemon.mount import process
 from collective.daemon.runtime import LogObserver
-from collective.health import component_findings
-from collective.health.component_findings import home_disk_findings
 from collective.health.event_loop_lag import LagStatistics
+from collective.health.home_findings import home_disk_findings, journal_findings
 from collective.mount import MountSettings
 from collective.mount.journal.directory import unreadable_journals
 from collective.mount.library_interface import ReadStatistics
@@ -148,7 +147,7 @@ def test_the_status_names_a_failed_disk_below_the_database(
 def test_the_status_names_journals_of_another_user(name: str, tmp_path: Path) -> None:
     mounts = tmp_path / "mounts"
     (mounts / "journal-1").mkdir(parents=True)
-    assert not list(component_findings.journal_findings(mounts, unreadable_journals(mounts)))
+    assert not list(journal_findings(mounts, unreadable_journals(mounts)))
     with unreadable(tmp_path / name, errno.EACCES):
-        (finding,) = component_findings.journal_findings(mounts, unreadable_journals(mounts))
+        (finding,) = journal_findings(mounts, unreadable_journals(mounts))
     assert "chown" in finding.mend

@@ -20,7 +20,7 @@ from collective.core.observe import SILENT
 from collective.daemon.commands import save_pending
 from collective.daemon.coordinator.services import unsent_bases
 from collective.daemon.home_folder import HomeFolder
-from collective.health.component_findings import journal_findings
+from collective.health.home_findings import journal_findings
 from collective.mount.journal.directory import (
     UNREADABLE_SECONDS,
     JournalWatch,

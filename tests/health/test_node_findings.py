@@ -9,8 +9,8 @@ import pytest
 
 from collective.core.address import parse_address
 from collective.health import report
-from collective.health.component_findings import node_findings
 from collective.health.finding import CHECKING
+from collective.health.node_findings import node_findings
 from collective.transfer.nodes.directory import NodeDirectory
 from collective.transfer.nodes.record import EmbeddedNode, NodeRecord
 from collective.wire import control_pb2, lane_pb2

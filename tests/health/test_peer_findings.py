@@ -11,14 +11,8 @@ from support.memory import tmp_path as tmp_path
 from collective.catalog import datastores, holdings
 from collective.catalog.feeds import rollback_check
 from collective.gossip import State
-from collective.health.component_findings import (
-    full_storage_remedy,
-    invited_members,
-    invited_notes,
-    overflow_notes,
-    peer_findings,
-    storage_note,
-)
+from collective.health.node_findings import full_storage_remedy, overflow_notes, storage_note
+from collective.health.peer_findings import invited_members, invited_notes, peer_findings
 from collective.transfer.feeds.gossip_view import PeerState
 
 

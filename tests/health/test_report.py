@@ -28,9 +28,10 @@ from collective.cli.storage import _node_lines
 from collective.core.address import parse_address
 from collective.gossip import State
 from collective.health import Finding
-from collective.health.component_findings import node_findings, slow_findings
 from collective.health.finding import exit_code, summary
 from collective.health.history import DAY_SECONDS, HealthHistory
+from collective.health.node_findings import node_findings
+from collective.health.peer_findings import slow_findings
 from collective.health.store_safety import (
     BACKUP_WITHIN,
     StoreSafety,

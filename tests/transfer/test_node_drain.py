@@ -22,7 +22,7 @@ from collective.core.errors import Corrupt, Full, Misconfigured, NotFound, Refus
 from collective.core.observe import SILENT
 from collective.core.rate_schedule import LEAST_RATE
 from collective.daemon.home import Home as HomeFiles
-from collective.health.component_findings import node_findings
+from collective.health.node_findings import node_findings
 from collective.identity import ComponentKind
 from collective.net.data.connection import DataConnection
 from collective.transfer.nodes import directory, service

@@ -17,7 +17,7 @@ from collective.catalog.retention.overflow import note_opened
 from collective.catalog.retention.pins import pin
 from collective.core.errors import Full
 from collective.core.layout import ChunkReference, encrypted_size, ids_in_page
-from collective.health.component_findings import tier_findings
+from collective.health.node_findings import tier_findings
 from collective.transfer.replicas.node_tiers import NodeTiers
 from collective.wire import feed_pb2
 

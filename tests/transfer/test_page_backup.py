@@ -23,7 +23,7 @@ from collective.chunks.object_client import ObjectClient
 from collective.core.address import parse_address
 from collective.core.errors import Full
 from collective.daemon.object_stores import objects_at
-from collective.health.component_findings import page_backup_findings, separate_bucket_notes
+from collective.health.home_findings import page_backup_findings, separate_bucket_notes
 from collective.transfer.feeds import page_stores
 from collective.transfer.feeds.page_backup import PageBackup
 from collective.transfer.feeds.page_stores import MAGIC, PageBucket, PageFile, read_pages

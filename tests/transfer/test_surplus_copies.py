@@ -31,7 +31,7 @@ from collective.catalog.retention.unneeded_chunks import leaving, note_done
 from collective.chunks.index import ChunkIndex
 from collective.core.errors import Full, Unreachable
 from collective.core.layout import ChunkReference, ids_in_page
-from collective.health.component_findings import lost_file_findings
+from collective.health.lost_files import lost_file_findings
 from collective.transfer.api.pins import PinService
 from collective.transfer.deletion.rounds import Deletion
 from collective.transfer.nodes.chunk_guard import ChunkGuard

@@ -18,7 +18,7 @@ from collective.daemon.home import Home
 from collective.daemon.home_folder import EMBEDDED_NODE
 from collective.daemon.machine_checks import Check, check_machine
 from collective.daemon.runtime import SystemClock
-from collective.health.component_findings import SHUT_OUT
+from collective.health.peer_findings import SHUT_OUT
 from collective.net.endpoints import parse_host_port
 from collective.net.host_names import BLOCKED_NAME, UNKNOWN_NAME
 from collective.net.port_mapping.public import BEHIND_ANOTHER

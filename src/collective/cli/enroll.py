@@ -14,7 +14,7 @@ from collective.core.printable import exact_text
 from collective.core.sizes import format_count
 from collective.daemon.joining import displaced_machine, enrol
 from collective.daemon.runtime import run
-from collective.health.component_findings import SAVE_REMAINS
+from collective.health.lost_files import SAVE_REMAINS
 from collective.identity import ComponentKind
 from collective.wire import admission_pb2, control_pb2
 

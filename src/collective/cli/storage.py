@@ -23,13 +23,8 @@ from collective.core.errors import NotFound, Refused, Unreachable
 from collective.core.printable import exact_text
 from collective.core.sizes import format_count, format_size
 from collective.daemon.home_folder import EMBEDDED_NODE
-from collective.health.component_findings import (
-    REMOVE_EMBEDDED,
-    REPAIR_OR_REVOKE,
-    SAVE_REMAINS,
-    UNREGISTERED,
-    node_contents,
-)
+from collective.health.lost_files import SAVE_REMAINS
+from collective.health.node_findings import REMOVE_EMBEDDED, REPAIR_OR_REVOKE, UNREGISTERED, node_contents
 from collective.wire import control_pb2
 
 NODES_UNKNOWN = "the coordinator is not running, so this home's storage nodes are not known"

@@ -12,6 +12,7 @@ from collective.core.unsent_count import format_unsent
 CHECKING = "copies-checked"  # the kind of a problem that may be none: copies are being compared with the disks
 MEMBER_NODE_DOWN = "member-node-down"  # a storage node of another home
 NODES_DOWN = ("node-down", MEMBER_NODE_DOWN)
+NAMED_AT_MOST = 3  # members or files in one message
 HEALTHY, DEGRADED, UNAVAILABLE, UNKNOWN = range(4)
 
 

@@ -16,33 +16,32 @@ from collective.catalog.key_backups import homes_with_backup
 from collective.catalog.proofs import failed_members
 from collective.catalog.retention.overflow import OverflowTotals, elsewhere
 from collective.gossip import State
-from collective.health.component_findings import (
-    CERTIFICATE_WARNING_SECONDS,
-    certificate_findings,
-    checking_findings,
-    drain_notes,
-    failed_findings,
-    full_member_notes,
-    full_storage_remedy,
-    invited_members,
-    invited_notes,
-    lost_file_findings,
-    lost_files,
-    member_node_findings,
-    node_findings,
-    peer_findings,
-    slow_findings,
-    storage_note,
-    unregistered_findings,
-    who_replaced,
-)
 from collective.health.event_loop_lag import hold_findings, holds_document
 from collective.health.expected_absence import without_expected
 from collective.health.finding import CHECKING, Finding, verdict
 from collective.health.history import HealthHistory
+from collective.health.home_findings import CERTIFICATE_WARNING_SECONDS, certificate_findings
 from collective.health.key_safety import key_findings, key_notes, keys_document, other_homes_notes, stolen_homes
+from collective.health.lost_files import checking_findings, lost_file_findings, lost_files
 from collective.health.member_findings import access_findings, authority_findings
+from collective.health.node_findings import (
+    drain_notes,
+    full_storage_remedy,
+    node_findings,
+    storage_note,
+    unregistered_findings,
+)
 from collective.health.orphaned_datastores import late_file_findings, missing_snapshot_findings
+from collective.health.peer_findings import (
+    failed_findings,
+    full_member_notes,
+    invited_members,
+    invited_notes,
+    member_node_findings,
+    peer_findings,
+    slow_findings,
+    who_replaced,
+)
 from collective.health.pending_changes import ChangesReport, UnsentJournal
 from collective.health.rollback_status import (
     lost_changes_findings,

@@ -25,7 +25,7 @@ from collective.daemon.coordinator.context import HomeContext
 from collective.daemon.coordinator.inbound_paths import InboundPaths
 from collective.daemon.coordinator.own_endpoints import machine_endpoints
 from collective.daemon.unsent_changes import count_unsent
-from collective.health.component_findings import shut_out_finding
+from collective.health.peer_findings import shut_out_finding
 from collective.mount.journal.directory import unreadable_notes
 from collective.net.calls import ADMIT, PING
 from collective.net.methods import Caller, Handler

@@ -29,22 +29,23 @@ from collective.daemon.mdns import LocalDiscovery
 from collective.daemon.own_disks import LocalNodes
 from collective.daemon.unsent_changes import read_unsent
 from collective.daemon.write_behind import HOME_WRITES
-from collective.health.component_findings import (
-    REPLACED_MEND,
-    earlier_version_notes,
+from collective.health.expected_absence import parse_machine_names
+from collective.health.finding import Finding
+from collective.health.home_findings import (
     home_disk_findings,
     journal_findings,
     mount_findings,
-    overflow_notes,
     page_backup_findings,
-    replaced_words,
     separate_bucket_notes,
+)
+from collective.health.node_findings import overflow_notes, tier_findings
+from collective.health.peer_findings import (
+    REPLACED_MEND,
+    earlier_version_notes,
+    replaced_words,
     shut_out_finding,
-    tier_findings,
     who_replaced,
 )
-from collective.health.expected_absence import parse_machine_names
-from collective.health.finding import Finding
 from collective.health.report import StatusService
 from collective.health.space import ReturningSpace
 from collective.identity.renewal import next_certificate
