@@ -175,8 +175,8 @@ class Home:
             raise Unreachable("no home has it")
         self.disk.chunks.update(lacking)
 
-    async def _push(self, push: Any) -> Any:
+    async def _push(self, worker, push: Any) -> Any:
         for copy in push.copies:
             there = self.disk.chunks.keys() | self.at_others((copy.missing.store_id, copy.missing.version_id))
-            self.homes.reach(push.worker.member).disk.chunks.update(one for one in copy.chunks if one[0] in there)
-        return await self.call(push.worker.member, None, sender._completion(push.copies), 0)
+            self.homes.reach(worker.member).disk.chunks.update(one for one in copy.chunks if one[0] in there)
+        return await self.call(worker.member, None, sender._completion(push.copies), 0)

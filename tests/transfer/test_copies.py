@@ -52,7 +52,7 @@ from collective.transfer.nodes.chunk_lists import chunks_of_pages
 from collective.transfer.nodes.client import PUSH_TIMEOUT_SECONDS
 from collective.transfer.nodes.record import EmbeddedNode
 from collective.transfer.nodes.ticket_issuer import TicketIssuer
-from collective.transfer.replicas import forwarding, sender
+from collective.transfer.replicas import copy_queue, forwarding, sender
 from collective.transfer.replicas.forwarding import Forwarded, RemoteCopies
 from collective.transfer.replicas.pacing import CopyPacer
 from collective.transfer.replicas.rebalancing import Rebalancer
@@ -62,6 +62,11 @@ from collective.transfer.writes.upload_service import UploadService
 from collective.wire import control_pb2, feed_pb2, lane_pb2
 
 ALICE, BOB, CAROL = (f"{name}.media.collective" for name in ("alice", "bob", "carol"))
+
+
+def set_limit(monkeypatch: pytest.MonkeyPatch, name: str, value: int) -> None:
+    for module in (copy_queue, sender):
+        monkeypatch.setattr(module, name, value)
 
 
 @dataclass
@@ -241,7 +246,7 @@ async def test_second_copies_cross_the_uplink_before_third_ones(
     world: World, monkeypatch: pytest.MonkeyPatch, size_bytes: int, was_away: bool
 ) -> None:
     """Two hosts that are as fast as each other; or carol alone, who was away while bob got the first half."""
-    monkeypatch.setattr(sender, "BATCH_BYTES", 1)
+    set_limit(monkeypatch, "BATCH_BYTES", 1)
     store_id, alice = store_of(world, 3), world.federation.catalogs["alice"]
 
     def put_four() -> set[bytes]:
@@ -332,7 +337,7 @@ async def test_third_copies_are_made_beside_a_stream_of_files(world: World, monk
 
     async def begin_round(worker: Any, with_deferred: bool) -> Any:
         begun = await begin(worker, with_deferred)
-        if worker.small and (not begun or (with_deferred and not worker.deferred)):
+        if worker.queue.small and (not begun or (with_deferred and not worker.queue.deferred)):
             caught_up.set()
         return begun
 
@@ -354,8 +359,8 @@ async def test_third_copies_are_made_beside_a_stream_of_files(world: World, monk
 
 async def test_datastores_get_equal_shares_of_bytes(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
     """Also a backup whose files are too large for its own queue."""
-    monkeypatch.setattr(sender, "SMALL_BYTES", 1000)
-    monkeypatch.setattr(sender, "BACKUP_BYTES", 2000)
+    set_limit(monkeypatch, "SMALL_BYTES", 1000)
+    monkeypatch.setattr(copy_queue, "BACKUP_BYTES", 2000)
     media, backup = store_of(world), other_store(world, feed_pb2.BACKUP)
     films = [put_for_bob(world, media, 30_000_000) for _ in range(2)]
     for _ in range(5):
@@ -474,7 +479,7 @@ async def test_what_is_not_taken_holds_up_nothing_and_is_offered_again(world: Wo
 
 async def test_what_versions_share_counts_once_against_a_pledge(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
     """An image of five chunks, of which one is changed each time, and a pledge for eight. Another file has no room."""
-    monkeypatch.setattr(sender, "SMALL_BYTES", 1000)
+    set_limit(monkeypatch, "SMALL_BYTES", 1000)
     store_id = store_of(world)
     alice, bob = world.federation.catalogs["alice"], world.federation.catalogs["bob"]
     chunks = [ChunkReference(os.urandom(32), 1 << 20) for _ in range(5)]
@@ -519,7 +524,7 @@ async def test_a_copy_that_was_given_up_counts_again_when_it_is_taken_back(world
 
 async def test_versions_that_no_file_links_count_once_too(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
     """As those of an image that stays open, or of a file that is replaced by renaming an edited copy."""
-    monkeypatch.setattr(sender, "SMALL_BYTES", 1000)
+    set_limit(monkeypatch, "SMALL_BYTES", 1000)
     store_id = store_of(world)
     alice, bob = world.federation.catalogs["alice"], world.federation.catalogs["bob"]
     chunks = [ChunkReference(os.urandom(32), 1 << 20) for _ in range(5)]
@@ -539,7 +544,7 @@ async def test_an_edited_image_that_failed_once_is_not_offered_whole_for_ever(
     world: World, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """There is room at bob's for what changed alone, and his disk was full for a moment."""
-    monkeypatch.setattr(sender, "SMALL_BYTES", 1000)
+    set_limit(monkeypatch, "SMALL_BYTES", 1000)
     store_id = store_of(world)
     alice = world.federation.catalogs["alice"]
     chunks = [ChunkReference(os.urandom(32), 1 << 20) for _ in range(5)]
@@ -1427,7 +1432,7 @@ async def test_a_full_host_that_has_a_copy_after_all_is_not_full_for_it(
 
 async def test_rounds_overlap_again_after_the_list_was_empty(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
     """A `put` commits its first files before the others."""
-    monkeypatch.setattr(sender, "COPIES_PER_CALL", 1)
+    set_limit(monkeypatch, "COPIES_PER_CALL", 1)
     monkeypatch.setattr(asyncio, "to_thread", AsyncMock(side_effect=lambda work, *arguments: work(*arguments)))
     store_id, alice = store_of(world), world.federation.catalogs["alice"]
     counts, running, at_once, push = [1, 2], set(), [], Node.push
@@ -1456,12 +1461,12 @@ async def test_a_refused_copy_waits_once_when_its_round_breaks_off(
     world: World, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Each entry would be offered and postponed by itself."""
-    monkeypatch.setattr(sender, "BATCH_BYTES", 1)
+    set_limit(monkeypatch, "BATCH_BYTES", 1)
     put_versions(world.federation.catalogs["alice"], store_of(world), 2, [ALICE, BOB])
     maker = world.maker()
     monkeypatch.setattr(maker, "_offer", AsyncMock(side_effect=cycle([Refused("no"), Unreachable("bob is off")])))
     await world.rounds(maker, 1)
-    assert len(maker._workers[BOB, True, False].waiting) == 2
+    assert len(maker._workers[BOB, True, False].queue.waiting) == 2
 
 
 async def test_a_full_host_is_not_offered_each_file_of_a_round(world: World) -> None:
