@@ -32,7 +32,7 @@ from collective.cli.main import collective
 from collective.cli.times import note_what_is_gone
 from collective.core.errors import Misconfigured, Refused, Unreachable
 from collective.core.timestamps import EARLIEST_NS
-from collective.daemon.commands import fetch_file, get, local_tree, many_files, put, source_removal
+from collective.daemon.commands import fetch_file, get, local_tree, many_files, put, put_contents, source_removal
 from collective.daemon.home import Home
 from collective.daemon.home_folder import HomeFolder
 from collective.daemon.runtime import SystemClock, run
@@ -430,7 +430,7 @@ def test_a_further_name_fails_with_the_first_in_put(
     library.run("put", source, "/media/in")
     (source / "a").write_text("new")
     os.link(source / "a", source / "b")
-    monkeypatch.setattr(put, "read_small", Mock(side_effect=Misconfigured("cannot read it")))
+    monkeypatch.setattr(put_contents, "read_small", Mock(side_effect=Misconfigured("cannot read it")))
     told = library.told("put", "--move", source, "/media/in", fails=True)
     assert (told["removed"], told["failed"]) == (0, [str(source / "a"), str(source / "b")])
     assert library.run("ls", "/media/in").stdout == "a\n"
@@ -1172,7 +1172,7 @@ def test_a_name_stays_when_the_quota_refuses_the_file_that_it_would_link_to(libr
 def test_put_goes_on_after_the_owner_refuses_a_large_file_with_hard_links(
     library: Library, source: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(put, "LEAST_SKIPPED_BYTES", 4000)
+    monkeypatch.setattr(put_contents, "LEAST_SKIPPED_BYTES", 4000)
     monkeypatch.setattr(many_files, "PORTION_BYTES", 4000)
     library.run("datastore", "set", "/media", "--quota", "3kB")
     subprocess.run("truncate -s 4000 a; echo >b; ln a c; ln b d", shell=True, cwd=source, check=True)

@@ -237,7 +237,7 @@ async def test_a_large_file_that_the_owners_quota_refuses_does_not_end_a_put() -
     side.reader.tree.resolve.return_value.size_bytes = 0
     store = Mock(feed_id=STORE_ID)
     putting = put._Put(control, side, store, "", put.PutOptions(), result, Progress(0, Mock()), None, 0)
-    await putting._commit([put._UploadedFile(Mock(source="film", size_bytes=10**9), control_pb2.PutFile(), 0)])
+    await putting._commit([put.UploadedFile(Mock(source="film", size_bytes=10**9), control_pb2.PutFile(), 0)])
     assert [name for name, _ in result.failures.errors] == ["film"]
     with pytest.raises(Full):
-        await putting._commit([put._UploadedFile(Mock(size_bytes=100), control_pb2.PutFile(), 0)])
+        await putting._commit([put.UploadedFile(Mock(size_bytes=100), control_pb2.PutFile(), 0)])

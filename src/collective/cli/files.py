@@ -22,7 +22,8 @@ from collective.core.processes import is_suspended
 from collective.core.sizes import format_count, format_size
 from collective.daemon.commands.get import GetResult, get_path
 from collective.daemon.commands.many_files import Advance, Failures
-from collective.daemon.commands.put import ABOUT_ONE_FILE, PutOptions, PutResult, put_path
+from collective.daemon.commands.put import put_path
+from collective.daemon.commands.put_options import ABOUT_ONE_FILE, PutOptions, PutResult
 from collective.daemon.commands.warm import WarmResult, warm_path
 from collective.daemon.coordinator_calls import over_socket
 from collective.daemon.home_folder import HomeFolder
