@@ -43,3 +43,25 @@ async def test_a_home_that_is_off_every_night_stops_waiting_for_a_dead_node(tmp_
             on_record.append(NODE in nodes_on_record(context.catalog.reader))
             await parts.close()
     assert on_record == [True, True, True, True, may_be_off]
+
+
+@pytest.mark.parametrize("still_registers", [False, True])
+async def test_a_home_that_is_always_on_stops_waiting_too(tmp_path: Path, still_registers: bool) -> None:
+    home, clock = Home(tmp_path / "alice"), ManualClock()
+    found_home(home, clock, "media.collective", "alice.media.collective", Reachability([]), ())
+    with home.locked():
+        parts = CoordinatorServices(context := open_context(home, clock, SILENT))
+        maintenance, context.nodes.on_possible_loss = Maintenance(context, Mock(), AsyncMock()), Mock()
+        node = context.nodes.register(request := control_pb2.RegisterNodeRequest(federated_address=NODE))
+        on_record = []
+        for hours in (0, 16, 16, 16):
+            note_running(context.catalog.writer, hours * 3600)
+            node.registered_at -= 0 if still_registers else hours * 3600
+            await maintenance._update_member_record()
+            on_record.append(NODE in nodes_on_record(context.catalog.reader))
+        assert on_record == [True, True, True, still_registers]
+        assert context.nodes.on_possible_loss.called != still_registers
+        context.nodes.register(request)
+        await maintenance._update_member_record()
+        assert NODE in nodes_on_record(context.catalog.reader), "it has returned"
+        await parts.close()

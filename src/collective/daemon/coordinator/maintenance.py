@@ -31,7 +31,7 @@ from collective.daemon.coordinator.context import HomeContext
 from collective.daemon.home import Home
 from collective.health.expected_absence import parse_machine_names
 from collective.identity.renewal import can_renew
-from collective.transfer.nodes.absent_nodes import unregistered_nodes
+from collective.transfer.nodes.absent_nodes import stopped_nodes, unregistered_nodes
 from collective.transfer.nodes.free_space import space_on_nodes
 from collective.transfer.nodes.head_backup import compare_heads
 from collective.transfer.nodes.ticket_sessions import NodePolicy
@@ -160,7 +160,8 @@ class Maintenance:
         """
         if self._catalog.writer.own_feed_is_unverified():
             return  # nothing is signed now; it is stated when the feed is verified
-        forgotten = await self._long_absent_nodes()
+        for address in (forgotten := await self._long_absent_nodes()):
+            await self._nodes.give_up(address)
         published, nodes = self._catalog.reader.own_member_record(), self._nodes.descriptions()
         known = {node.address for node in nodes} | self._nodes.withdrawn | forgotten
         nodes += [copy(node) for node in published.nodes if node.address not in known]
@@ -199,7 +200,7 @@ class Maintenance:
         """
         own, writer = self._context.own, self._catalog.writer
         sleepers = parse_machine_names(self._context.config.alerts.not_always_on, own.address, own.federation_domain)
-        absent = unregistered_nodes(self._catalog.reader, self._nodes) - sleepers
+        absent = (unregistered_nodes(self._catalog.reader, self._nodes) | stopped_nodes(self._nodes)) - sleepers
         if absent != absent_seconds(writer).keys():
             await self._guarded("nodes", self._catalog.change(note_absent_nodes, absent))  # its disk may be full
         return absent & {name for name, seconds in absent_seconds(writer).items() if seconds >= FORGET_NODES_SECONDS}

@@ -64,7 +64,7 @@ class Storage:
         present, away = context.peer_directory.present, context.peer_directory.away
         remote = RemoteCopies(catalog, provider, self.holder_connections, context.dial, present, away, nodes.uplink)
         self.chunk_repair = ChunkRepair(catalog, nodes, tickets, remote, context.guard, present, away)
-        nodes.on_restart = self.chunk_repair.losses.compare_soon
+        nodes.on_possible_loss = self.chunk_repair.losses.compare_soon
         self.copies = ReplicaSender(
             catalog,
             nodes,

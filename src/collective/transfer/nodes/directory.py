@@ -7,6 +7,7 @@ import contextlib
 import errno
 import itertools
 import math
+import time
 from collections.abc import Callable, Iterable, Sequence
 
 from collective.chunks import CandidateNode, rank_nodes
@@ -75,15 +76,15 @@ class NodeDirectory:
         self._observer = observer
         self._nodes: dict[str, NodeRecord] = {}
         self.withdrawn: set[str] = set()
-        """Addresses of nodes that were revoked, until another machine registers under the name."""
+        """Addresses of nodes that were revoked or given up, until a machine registers under the name."""
         self.draining: dict[str, CollectiveError | None] = {}
         """Addresses of nodes that are being emptied, and why one is not. They take nothing new."""
         self.unrepaired: set[bytes] = set()
         """Chunks that a node set aside, of copies that are not whole again."""
         self.awaited: Sequence[feed_pb2.NodeCard] = ()
         """This home's nodes as its member record lists them: some may not have registered since the start."""
-        self.on_restart: Callable[[], None] = lambda: None
-        """Called when a node answers after a restart, which it may have had with a repaired or replaced disk."""
+        self.on_possible_loss: Callable[[], None] = lambda: None
+        """Called when a node is given up, or answers after a restart, which it may have had with another disk."""
         self._registered = asyncio.Event()
         self._starting_until = math.inf
         self._refreshed = -math.inf
@@ -127,7 +128,7 @@ class NodeDirectory:
             self.client.disconnect(record)
         record.capacity_bytes, record.labels = request.capacity, dict(request.labels)
         record.endpoints, record.places = endpoints, places
-        record.reads_many_layouts = request.reads_many_layouts
+        record.reads_many_layouts, record.registered_at = request.reads_many_layouts, time.monotonic()
         self._registered.set()
         return record
 
@@ -146,6 +147,13 @@ class NodeDirectory:
             node.probe.cancel()
         if node is not None and node.connection is not None:
             await node.connection.close()
+
+    async def give_up(self, address: str) -> None:
+        """Stop waiting for a registered node, so that what only it has counts as lost."""
+        if address in self._nodes:
+            self._observer.warning("nodes.given_up", node=address)
+            await self.withdraw(address)
+            self.on_possible_loss()
 
     async def wait_registered(self, timeout_seconds: float) -> bool:
         """True as soon as a node is registered, False after the timeout."""
@@ -240,7 +248,7 @@ class NodeDirectory:
                 f"this home's storage node has not started yet{reason and f': {reason}'}",
                 hint if reason else f"its log says why: {self.embedded.log}",
             )
-        if not self._nodes and not self._still_awaited():
+        if not self._nodes and not self.still_awaited():
             raise Unreachable(
                 "this home has no storage node", "start the coordinator with --storage SIZE, or a node beside it"
             )
@@ -351,14 +359,15 @@ class NodeDirectory:
         takes a chunk for lost."""
         return self.locations() + [
             control_pb2.NodeLocation(address=node.address, lane_addresses=[end.lane for end in node.endpoints])
-            for node in self._still_awaited()
+            for node in self.still_awaited()
         ]
 
     def all_read_many_layouts(self) -> bool:
         """Whether every node of this home knows tickets for several layouts."""
-        return not self._still_awaited() and all(node.reads_many_layouts for node in self._nodes.values())
+        return not self.still_awaited() and all(node.reads_many_layouts for node in self._nodes.values())
 
-    def _still_awaited(self) -> list[feed_pb2.NodeCard]:
+    def still_awaited(self) -> list[feed_pb2.NodeCard]:
+        """The nodes of the member record that have not registered since the start."""
         return [node for node in self.awaited if node.address not in self._nodes and node.address not in self.withdrawn]
 
     def descriptions(self) -> list[feed_pb2.NodeCard]:
@@ -404,7 +413,7 @@ class NodeDirectory:
         try:
             status, node.missing = await self._ask_status(node)
             if node.instance_id not in (None, status.instance_id):
-                self.on_restart()
+                self.on_possible_loss()
             node.instance_id = status.instance_id
             if str(node.address) in self.draining:  # it has no share in what is free of its file system
                 status.capacity_bytes, status.free_bytes, status.file_system = status.used_bytes, 0, b""
