@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 import pytest
-from click.shell_completion import BashComplete, ZshComplete
+from click.shell_completion import BashComplete, get_completion_class
 from click.testing import CliRunner
 
-from collective.cli.completion import VARIABLE, ZSH_CORRECTIONS
+from collective.cli.completion import CORRECTIONS, VARIABLE
 from collective.cli.main import collective
 
 
@@ -17,8 +17,10 @@ def test_each_shell_has_its_script(shell: str) -> None:
     assert f"{VARIABLE}={shell}_complete" in done.output
 
 
-def test_the_corrections_for_zsh_fit_the_script_of_click() -> None:
-    assert all(old in ZshComplete.source_template for old in ZSH_CORRECTIONS)
+def test_the_corrections_fit_the_scripts_of_click() -> None:
+    assert all(
+        old in get_completion_class(shell).source_template for shell in CORRECTIONS for old in CORRECTIONS[shell]
+    )
 
 
 @pytest.mark.parametrize(

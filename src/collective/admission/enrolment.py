@@ -58,7 +58,8 @@ class EnrolmentService:
             raise Refused(f"a machine is enrolled as node or client, not as {component.kind!r}")
         name = parse_address(f"{component.name}@{self.catalog.own_domain}").local_part
         if name in OWN_NAMES:
-            raise Conflict(f"{name} is a name of this home already", "choose another name")
+            why = "; node-01 is the storage inside the coordinator (--storage)" if name == "node-01" else ""
+            raise Conflict(f"{name} is a name of this home already{why}", "choose another name, such as node-02")
         terms = self.home.new_terms(self.catalog, LIFETIME_SECONDS)
         terms.component.CopyFrom(
             admission_pb2.ComponentTerms(name=name, kind=component.kind, capabilities=component.capabilities)

@@ -8,10 +8,13 @@ from click.shell_completion import get_completion_class
 from collective.cli.printing import say_lines
 
 VARIABLE = "_COLLECTIVE_COMPLETE"  # which click derives from the program's name
-ZSH_CORRECTIONS = {  # of click's script, which replaces all of `--option=value` by the value, and presumes `compinit`
-    "    for type key": "    compset -P '--*='\n    for type key",
-    " -U": "",
-    "    compdef ": "    (( $+functions[compdef] )) || { autoload -Uz compinit && compinit }\n    compdef ",
+CORRECTIONS = {  # of click's scripts
+    "zsh": {  # it replaces all of `--option=value` by the value, and presumes `compinit`
+        "    for type key": "    compset -P '--*='\n    for type key",
+        " -U": "",
+        "    compdef ": "    (( $+functions[compdef] )) || { autoload -Uz compinit && compinit }\n    compdef ",
+    },
+    "fish": {'string split ","': 'string split -m 1 ","'},  # it cuts descriptions at their first comma
 }
 
 
@@ -27,6 +30,6 @@ def completion(context: click.Context, shell: str) -> None:
     kind = get_completion_class(shell)
     assert kind is not None
     script = kind(context.find_root().command, {}, "collective", VARIABLE).source()
-    for old, new in ZSH_CORRECTIONS.items() if shell == "zsh" else ():
+    for old, new in CORRECTIONS.get(shell, {}).items():
         script = script.replace(old, new)
     say_lines(script.split("\n"))

@@ -48,8 +48,9 @@ def _lines(path: bytes, found: control_pb2.ShowChunksReply) -> Iterator[str]:
     yield f"{name}: {size} in {count} of up to {format_size(found.chunk_size_bytes)}"
     yield f"{copies} by the strategy {found.strategy}: {WHY[found.strategy]}"
     yield ""
-    for member in found.members:
-        yield f"  {member.member.split('.')[0]:<18} {_state(member)}"
+    labels = [member.member.split(".")[0] for member in found.members]
+    for label, member in zip(labels, found.members, strict=True):
+        yield f"  {label if labels.count(label) == 1 else member.member:<18} {_state(member)}"
         yield from (line for domain, line in _node_lines(found) if domain == member.member)
     yield ""
     names = [node.address.split("@")[0] for node in found.nodes]

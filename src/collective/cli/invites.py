@@ -8,7 +8,7 @@ from shlex import quote
 
 import click
 
-from collective.cli.arguments import Pasted, check_number, current_folder, shown_name
+from collective.cli.arguments import Pasted, check_number, current_folder, current_home, shown_name
 from collective.cli.calls import call
 from collective.cli.printing import json_option, note, print_result, say, say_lines, wants_json
 from collective.cli.times import shown_minute
@@ -75,6 +75,10 @@ def create(
     note(*reply.notes)
     if not request.grants:
         note("the new member may read nothing of yours yet; --datastores PATH:read would change that")
+    if not home.client_name and current_home().trusted_domains():
+        note(
+            "this home deals only with `federation.trusted_domains` of its configuration: the new member must be there"
+        )
     if len(names) > 1:
         note("only the last --for counts: each name needs an invite of its own")
     writable = {grant.path for grant in request.grants if feed_pb2.WRITE in grant.rights}

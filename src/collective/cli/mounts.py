@@ -153,6 +153,8 @@ def mount(
         mount_in_background(folder, settings, options)
         where = directory.absolute()
         say(f"The library is at {where}. Unmount it with: collective umount {quote(str(where))}")
+        if not allow_other:
+            say("Only this user can enter it. For others, such as Plex and Jellyfin, mount with --allow-other.")
 
 
 @click.command("heir", hidden=True)

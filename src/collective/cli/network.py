@@ -10,7 +10,7 @@ import click
 
 from collective.cli.arguments import current_home
 from collective.cli.legacy_addresses import full_address
-from collective.cli.printing import json_option, print_result, say, say_lines, wants_json
+from collective.cli.printing import json_option, note, print_result, say, say_lines, wants_json
 from collective.cli.report_text import Paths, ask_paths, path_lines
 from collective.core.address import member_domain, parse_address
 from collective.core.errors import Misconfigured, NotFound, Unreachable
@@ -124,6 +124,8 @@ async def _watch(home: Home, domain: str, kinds: list[str], seconds: float) -> l
     paths = (await ask_paths(home, domain)).get(domain, [])
     record(paths, f"before: {_describe(paths)}")
     say_lines(path_lines(paths), "          ")
+    if paths and all(path["type"] not in kinds for path in paths):
+        note(f"{domain} has no {' or '.join(kinds)} path now, so this shows no failover: name a type that is listed")
     ends = time.monotonic() + seconds
     blocks.put(domain, kinds, seconds + SPARE_SECONDS)
     try:

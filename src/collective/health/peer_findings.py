@@ -65,7 +65,10 @@ def peer_findings(reader: Reader, peers: Mapping[str, PeerState], invited: Set[s
     for domain, state in peers.items():
         if domain in invited or domain in refusing or domain in replaced:
             continue
-        if not state.connected and state.state is not State.LEFT:
+        if not state.connected and state.state is not State.LEFT and "does not trust" in state.reason:
+            mend = f"{state.reason}; the home that has `federation.trusted_domains` in config.json adds the other there"
+            yield Finding("warning", f"{domain} cannot be reached", f"{mend}, and restarts", "member-down", domain)
+        elif not state.connected and state.state is not State.LEFT:
             dialled = f"{state.reason}; " if state.reason else "it is being dialled; "
             yield Finding(
                 "warning",

@@ -49,7 +49,8 @@ class ChunkPlaces:
         layout = self.catalog.reader.layout(content.store_id, content.version_id)
         reply.chunk_size_bytes = layout.chunk_size_bytes
         reply.members.extend(self._members(content, layout))
-        reply.nodes.extend(self.nodes.descriptions())
+        reply.nodes.extend([*self.nodes.descriptions(), *self.nodes.still_awaited()])
+        reply.silent_nodes.extend(node.address for node in self.nodes.still_awaited())
         for name in layout.pages:
             await self._add_page(reply, content, await self._page(content, name))
             yield reply

@@ -139,11 +139,12 @@ class PathChangeService:
         actor = str(actor_of(caller, self.own_address))
         store, rest = self._place(request)
         store = await self._sync_once(store)
+        is_removal = request.WhichOneof("change") in ("remove_path", "check_removal")
         # a removal may be of a refused file, which then does not go to the adopter
-        if request.WhichOneof("change") not in ("remove_path", "check_removal") and not request.restore_at.dry_run:
+        if not is_removal and not request.restore_at.dry_run:
             _check_has_owner(store)
         for path in self._changed_paths(request, store, rest):
-            self._check_may_write(store, path)
+            self._check_may_write(store, path, "write,delete" if is_removal else "write")
         if self.catalog.reader.has_change(request.id):
             reply = _reply(request, store, done_before(self.catalog.writer, request.id))
             reply.staged = not reply.position.seq
@@ -412,12 +413,12 @@ class PathChangeService:
                 return [source, path] if request.HasField("move_path") else [path]
         return [source]
 
-    def _check_may_write(self, store: DataStore, path: bytes) -> None:
+    def _check_may_write(self, store: DataStore, path: bytes, advised: str = "write") -> None:
         """Check the right before anything is encrypted, sent or queued in vain. Raises: Refused."""
         if not self.numbers.may_write(store, path):
             raise Refused(
                 f"{self.own_address.domain} may not write to {path_text(store.path)} of {store.owner}",
-                store.grant_hint("write", self.own_address.domain),
+                store.grant_hint(advised, self.own_address.domain),
             )
 
     def _check_quota(self, store: DataStore, existing: Node | None, request: control_pb2.BeginUploadRequest) -> None:
