@@ -158,15 +158,22 @@ def test_a_log_that_is_stderr_is_cut_too(tmp_path: Path, monkeypatch: pytest.Mon
     assert last_error(log, 1999) == ("no disk", "")
 
 
-@pytest.mark.parametrize("event", ["mount.read_failed", "replay.not_as_asked", "replay.waits"])
-def test_a_mount_logs_what_many_files_meet_once_a_minute(tmp_path: Path, event: str) -> None:
+@pytest.mark.parametrize(
+    ("event", "severity", "times"),
+    [
+        ("mount.read_failed", "error", [None, 60, 60, 60]),
+        ("replay.not_as_asked", "warning", [None, 60, 120]),
+        ("replay.waits", "warning", [None, 60, 120]),
+    ],
+)
+def test_a_mount_logs_what_many_files_meet_now_and_then(tmp_path: Path, event: str, severity, times) -> None:
     clock = ManualClock()
     log = open_log(tmp_path, clock)
-    for number in range(121):
-        log.warning(event, content=number, reason="an outage")
+    for number in range(181):
+        log.event(event, severity, content=number, reason="an outage")
         clock.advance(1)
     lines = (tmp_path / "mount.log").read_text().splitlines()
-    assert [json.loads(line).get("times") for line in lines] == [None, 60, 60]
+    assert [json.loads(line).get("times") for line in lines] == times
 
 
 @pytest.mark.parametrize("words", [["coordinator"], ["node"], ["mount", "--foreground", "."]])

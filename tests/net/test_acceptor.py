@@ -110,3 +110,15 @@ def test_events_that_others_cause_are_told_rarely(recorder) -> None:
     clock.advance(61)
     events.info("refused", reason="silent")
     assert recorder.events == [("refused", {"reason": "silent"}), ("refused", {"reason": "silent", "times": 100})]
+
+
+def test_what_lasts_is_logged_every_hour_and_what_returns_at_once(recorder) -> None:
+    clock = ManualClock()
+    events = RareEvents(recorder, clock)
+    for _ in range(24 * 60):
+        events.warning("failed", member="bob")
+        clock.advance(60)
+    assert 24 < len(recorder.events) <= 30
+    clock.advance(600)
+    events.warning("failed", member="bob")
+    assert sum(fields.get("times", 1) for _, fields in recorder.events) == 24 * 60 + 1

@@ -817,7 +817,7 @@ async def test_a_host_that_lags_is_logged_only_when_it_lasts(world: World, monke
     put_versions(alice, store_id, 1, [ALICE, BOB])
     monkeypatch.setattr("collective.transfer.replicas.receiver.ENTRY_SECONDS", 0.0)
     monkeypatch.setattr(world.federation, "sync", lambda: None)
-    monkeypatch.setattr(alice.observer, "warning", lambda name, **fields: logged.append(name))
+    monkeypatch.setattr(alice.observer, "event", lambda name, level, **_: level != "warning" or logged.append(name))
     maker = world.maker()
     await world.rounds(maker, 40)
     assert "arrived here yet" in maker.reasons[BOB]

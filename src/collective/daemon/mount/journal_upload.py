@@ -45,7 +45,7 @@ REPEATED_EVENTS = (  # during an outage, with each retry or for each file
 
 
 def open_log(home_path: Path, clock: Clock) -> Observer:
-    """The log of a mount or a recovery process. It has each reason of the REPEATED_EVENTS once a minute."""
+    """The log of a mount or a recovery process. It has each reason of the REPEATED_EVENTS once a minute at most."""
     return RareEvents(LogObserver(sys.stderr, kept=home_path / "mount.log"), clock, only=REPEATED_EVENTS)
 
 

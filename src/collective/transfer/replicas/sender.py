@@ -30,6 +30,7 @@ from collective.core.bounded_map import BoundedMap
 from collective.core.errors import CollectiveError, Corrupt, Full, NotFound, Refused, Unreachable
 from collective.core.halving import in_halves
 from collective.core.pacing import TokenBucket
+from collective.core.rare_events import RareEvents
 from collective.core.sizes import by_size
 from collective.core.tasks import TasksByKey, end_all, is_set_within
 from collective.net.calls import COMPLETE_COPY, OFFER_COPY
@@ -121,6 +122,7 @@ class ReplicaSender:
     _busy: TasksByKey[tuple[str, bool, bool], None] = field(default_factory=TasksByKey)
     _slots: dict[str, asyncio.Semaphore] = field(default_factory=dict)  # by member, for its rounds
     _lacking: LackingBytes = field(init=False)
+    _log: RareEvents = field(init=False)
     _withdraw_at: dict[str, float] = field(default_factory=dict)  # by member, in monotonic seconds
     _asked_about: dict[str, set[int]] = field(default_factory=dict)  # by member: numbers of versions that are lost
     _listed_at: dict[int, float] = field(default_factory=lambda: BoundedMap(INTERRUPTED_COPIES))
@@ -133,6 +135,7 @@ class ReplicaSender:
 
     def __post_init__(self) -> None:
         self._lacking = LackingBytes(self.catalog.writer)
+        self._log = RareEvents(self.catalog.observer, self.catalog.clock)
 
     async def tick(self, now: float) -> None:
         """Start the idle workers, `now` in monotonic seconds. Returns before they are done."""
@@ -325,7 +328,7 @@ class ReplicaSender:
 
     def _failed(self, member: str, reason: str, version_id: bytes = b"") -> None:
         self.reasons[member] = reason
-        self.catalog.observer.warning("repair.failed", member=member, version=version_id.hex(), reason=reason)
+        self._log.warning("repair.failed", member=member, version=version_id.hex(), reason=reason)
 
     def _postpone(self, worker: _Worker, missing: MissingCopy, reason: str) -> None:
         """Schedule the retry of a refused version. Of many refusals, one a minute is logged. On a slow line offers
