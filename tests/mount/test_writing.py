@@ -899,14 +899,14 @@ async def test_fsync_of_a_backup_waits_for_the_second_home_and_says_when_there_i
     assert mount.writing.trouble == ""
     level = "local"
     await save(b"alone", 100)
-    assert mount.writing.trouble == "the last fsync in /backups found no second home"
+    assert mount.writing.trouble == "the last fsync in /backups ended without a second copy"
     opened, _ = await mount.files.create(folder, b"away", file(), os.O_WRONLY)
     home.coordinator.reachable = False
     await mount.files.write(opened.handle, 0, b"x")
     await mount.files.fsync(opened.handle)
     home.coordinator.reachable = True
     await mount.settled()
-    assert mount.writing.trouble == "the last 2 fsyncs in /backups found no second home"
+    assert mount.writing.trouble == "the last 2 fsyncs in /backups ended without a second copy"
     level = "two"
     await mount.files.fsync(opened.handle)
     assert mount.writing.trouble == ""

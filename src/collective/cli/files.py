@@ -25,7 +25,7 @@ from collective.daemon.commands.many_files import Advance, Failures
 from collective.daemon.commands.put import put_path
 from collective.daemon.commands.put_options import ABOUT_ONE_FILE, PutOptions, PutResult
 from collective.daemon.commands.warm import WarmResult, warm_path
-from collective.daemon.coordinator_calls import over_socket
+from collective.daemon.coordinator_calls import MAY_BE_DONE, over_socket
 from collective.daemon.home_folder import HomeFolder
 from collective.daemon.runtime import SystemClock, run
 from collective.wire import control_pb2
@@ -136,6 +136,10 @@ def put(
             problems.setdefault(str(error), error)
             if result is None:
                 failed_sources.add(source, error)
+        except Unreachable as error:
+            if error.hint in ("", MAY_BE_DONE):
+                error.hint = "when `collective status` is well, type the same command again: it sends what is missing"
+            raise
     if wants_json() and results:
         results[0].failures.errors += failed_sources.errors
         print_json({"address": address, **_put_document(results)})

@@ -129,7 +129,7 @@ class Writer:
     def trouble(self) -> str:
         """Why changes stay in the journal, or are on this home's disks alone after an fsync; "" when all is well."""
         alone = [
-            f"the last {'fsync' if count == 1 else f'{count} fsyncs'} in {path} found no second home"
+            f"the last {'fsync' if count == 1 else f'{count} fsyncs'} in {path} ended without a second copy"
             for path, count in self._contents.unreplicated_syncs.items()
         ]
         return self.write_back.trouble or next(iter(alone), "")

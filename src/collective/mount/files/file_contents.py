@@ -288,15 +288,16 @@ class FileContents:
         local copy. Raises: what keeps the content from this home's own nodes; Refused if the owner has refused it."""
         if not store.asks_for_two_homes:
             return
-        level = reason = ""
+        level, reason = "", f"this home has not stored it within {LEVEL_SECONDS:.0f} s"
         try:
             async with asyncio.timeout(LEVEL_SECONDS):
                 await self.write_back.flush(store.feed_id, node.ino, patient=False)
+                reason = "no second home has confirmed it"
                 content = self._view.content(self._view.get(node.ino))
                 version_id = content.version_id if isinstance(content, VersionReference) else b""
                 level = await self._committer.await_level(store.feed_id, version_id, "two", LEVEL_SECONDS)
         except (Unreachable, TimeoutError) as error:
-            reason = str(error)
+            reason = str(error) or reason
         path = path_text(store.path)
         refusal = await self._rules.refusal_of(store, node)
         if level == "two" and refusal is None:

@@ -24,6 +24,7 @@ VERSIONS_KEY = "collective-versions"
 REASONS = {
     "Socket closed": "the connection was closed at once",
     "Connection reset": "the connection was closed at once",
+    "Cancelling all calls": "it was stopped during the call",
     "Connection timed out": "no answer",
     "ping timeout": "no answer any more",
     "No route to host": "there is no such machine in that network",
@@ -179,7 +180,7 @@ def _error_of(error: grpc.aio.AioRpcError, who: str) -> CollectiveError:
     if code is grpc.StatusCode.UNAVAILABLE:
         if any(word in whole for word in ("CERTIFICATE_VERIFY_FAILED", "Hostname Verification", "not match")):
             return Refused(f"{who} shows a certificate that is not its own or not of this federation")
-        if "Connection refused" in whole:
+        if "Connection refused" in whole or "No such file or directory" in whole:  # a Unix socket is removed
             return ConnectionFailed(f"nothing listens for {who}")
         reason = next((reason for word, reason in REASONS.items() if word in whole), details or "no answer")
         return ConnectionFailed(f"{who} cannot be reached: {reason}")

@@ -215,8 +215,8 @@ class Deletion:
         found = deletion_waits_for(self.catalog.writer)
         if self.bases() is None:
             found.append(
-                "a mount that ended, is suspended or is of an older version has changes that are not sent:"
-                " continue its process, or see what holds them up with `collective pending`"
+                "a mount that is not connected, is suspended or is of an older version may have changes that are not"
+                " sent: continue its process, or see what holds them up with `collective pending`"
             )
         for address in absent_nodes(self.catalog.reader, self.nodes.all()):
             remedy = f"start it, or if it is gone for good: collective enroll revoke {address.partition('@')[0]}"
