@@ -266,6 +266,8 @@ def test_what_lies_on_a_node_that_has_not_registered_yet_is_not_taken_for_lost(
     alice.start()
     codes = {alice.run("get", f"/media/{name}", tmp_path / name).code for name in names}
     assert codes == {0, 3}, "some lie on the node that is there, the others are out of reach"
+    shown = alice.ok("debug", "chunks", "--file", "/media/film-0", "--json").json
+    assert shown["silent_nodes"] == ["node-02@alice.media.collective"]
 
 
 @pytest.mark.long

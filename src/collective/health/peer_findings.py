@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterable, Mapping, Sequence, Set
 
 from collective.catalog.feeds.writer import FeedWriter
@@ -19,6 +20,7 @@ from collective.transfer.replicas.placement import full_members
 
 SLOW_SECONDS = 1.0  # a film starts with several questions
 SLOW_ANSWERS = 20  # over a minute and a half
+DISTRUST = re.compile("does not trust|is not among those that")  # how `TrustStore` refuses, here or there
 SHUT_OUT = ("removed", "replaced")  # kinds of findings: other homes refuse this one
 REPLACED_MEND = "use the other, and stop this one; before that, `collective get` fetches what was stored here alone"
 
@@ -65,7 +67,7 @@ def peer_findings(reader: Reader, peers: Mapping[str, PeerState], invited: Set[s
     for domain, state in peers.items():
         if domain in invited or domain in refusing or domain in replaced:
             continue
-        if not state.connected and state.state is not State.LEFT and "does not trust" in state.reason:
+        if not state.connected and state.state is not State.LEFT and DISTRUST.search(state.reason):
             mend = f"{state.reason}; the home that has `federation.trusted_domains` in config.json adds the other there"
             yield Finding("warning", f"{domain} cannot be reached", f"{mend}, and restarts", "member-down", domain)
         elif not state.connected and state.state is not State.LEFT:
