@@ -52,7 +52,7 @@ async def test_a_home_that_is_always_on_stops_waiting_too(tmp_path: Path, still_
     with home.locked():
         parts = CoordinatorServices(context := open_context(home, clock, SILENT))
         maintenance, context.nodes.on_possible_loss = Maintenance(context, Mock(), AsyncMock()), Mock()
-        node = context.nodes.register(request := control_pb2.RegisterNodeRequest(federated_address=NODE))
+        node = context.nodes.register(control_pb2.RegisterNodeRequest(federated_address=NODE))
         on_record = []
         for hours in (0, 16, 16, 16):
             note_running(context.catalog.writer, hours * 3600)
@@ -61,7 +61,25 @@ async def test_a_home_that_is_always_on_stops_waiting_too(tmp_path: Path, still_
             on_record.append(NODE in nodes_on_record(context.catalog.reader))
         assert on_record == [True, True, True, still_registers]
         assert context.nodes.on_possible_loss.called != still_registers
-        context.nodes.register(request)
-        await maintenance._update_member_record()
-        assert NODE in nodes_on_record(context.catalog.reader), "it has returned"
         await parts.close()
+
+
+@pytest.mark.parametrize("returns", [False, True])
+async def test_a_node_that_was_given_up_is_known_until_it_returns_or_is_revoked(tmp_path: Path, returns: bool) -> None:
+    home, clock = Home(tmp_path / "alice"), ManualClock()
+    found_home(home, clock, "media.collective", "alice.media.collective", Reachability([]), ())
+    request, known = control_pb2.RegisterNodeRequest(federated_address=NODE), []
+    for start in range(5):
+        with home.locked():
+            parts = CoordinatorServices(context := open_context(home, clock, SILENT))
+            maintenance = Maintenance(context, Mock(), AsyncMock())
+            await maintenance.begin()
+            if start == 0 or (start == 3 and returns):
+                context.nodes.register(request)
+            elif start == 3:
+                await parts.storage.withdrawal.withdraw(NODE)
+            note_running(context.catalog.writer, 25 * 3600 if start == 1 else 0)
+            await maintenance._update_member_record()
+            known.append((parts.storage.withdrawal.is_node(NODE), NODE in context.nodes.given_up))
+            await parts.close()
+    assert known == [(True, False), (True, True), (True, True), (returns, False), (returns, False)]

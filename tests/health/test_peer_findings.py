@@ -83,3 +83,10 @@ def test_remedies_are_those_that_work_at_this_home(tmp_path: Path) -> None:
     assert f"remove {carol.own_domain} at the home that admits members (alice@{FEDERATION})" in left.mend
     assert ["--replicas" in one.mend for n in (1, 2) for one in overflow_notes(bob.reader, {store: n})] == [False, True]
     federation.close()
+
+
+def test_a_home_that_is_not_trusted_is_not_sent_to_look_for_an_address(tmp_path: Path) -> None:
+    bob = f"bob.{FEDERATION}"
+    refusing = PeerState(State.DEAD, "", None, 0, 0, f"alice.{FEDERATION} is not among those that {bob} trusts")
+    (finding,) = peer_findings(TestFederation(tmp_path).add("alice").reader, {bob: refusing}, frozenset())
+    assert "trusted_domains" in finding.mend

@@ -59,8 +59,7 @@ def test_members_that_are_not_trusted_are_left_out(federation: Federation, tmp_p
     assert refused.code != 0
     assert "not among those that alice.media.collective trusts" in refused.err
     assert "does not trust carol" in alice.run("ping", "carol").err
-    for home in (alice, carol):
-        wait_for(lambda home=home: "trusted_domains" in str(home.status()["findings"]), "the remedy")
+    wait_for(lambda: "trusted_domains" in str(alice.status()["findings"]), "the remedy")
     assert "trusted_domains" in alice.ok("federation", "invite", "create").err
     assert "write,delete" in bob.run("rm", "/media/film").err
     bob.ok("ping", "alice")

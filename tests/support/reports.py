@@ -31,6 +31,7 @@ def status_service(catalog: Catalog) -> StatusService:
             embedded=EmbeddedNode(),
             all=list,
             start_problems={},
+            given_up=set(),
         ),
     )
     return StatusService(

@@ -24,7 +24,7 @@ from collective.core.printable import exact_text
 from collective.core.sizes import format_count, format_size
 from collective.daemon.home_folder import EMBEDDED_NODE
 from collective.health.lost_files import SAVE_REMAINS
-from collective.health.node_findings import REMOVE_EMBEDDED, REPAIR_OR_REVOKE, UNREGISTERED, node_contents
+from collective.health.node_findings import GIVEN_UP, REMOVE_EMBEDDED, REPAIR_OR_REVOKE, UNREGISTERED, node_contents
 from collective.wire import control_pb2
 
 NODES_UNKNOWN = "the coordinator is not running, so this home's storage nodes are not known"
@@ -79,8 +79,8 @@ def remove(name: str) -> None:
     name = name.removesuffix(f"@{report['address'].rpartition('@')[2]}")
     if not report["running"]:
         raise Unreachable(NODES_UNKNOWN, f"start it: {home.start_line}")
-    if name in _unregistered(report):
-        raise NotFound(f"{name} {UNREGISTERED}", f"start it; if its disk is gone: collective enroll revoke {name}")
+    if state := _unregistered(report).get(name):
+        raise NotFound(f"{name} {state}", f"start it; if its disk is gone: collective enroll revoke {name}")
     node = next((node for node in report["nodes"] if node["address"].partition("@")[0] == name), None)
     if node is None:
         raise NotFound(f"this home has no storage node {name}", "`collective node list` shows them")
@@ -127,11 +127,13 @@ def show() -> None:
         say(f"  on their way {transfer_line(row)}")
 
 
-def _unregistered(report: dict[str, Any]) -> list[str]:
-    """The names of nodes that the coordinator waits for. They stand in its findings and notes, not among its nodes."""
-    down = {one.get("subject") for one in (*report["findings"], *report["notes"]) if one.get("kind") == "node-down"}
-    absent = down - {node["address"] for node in report["nodes"]}
-    return sorted(address.partition("@")[0] for address in absent if address)
+def _unregistered(report: dict[str, Any]) -> dict[str, str]:
+    """The states of absent nodes by name. They stand in the report's findings and notes, not among its nodes."""
+    down = {
+        one.get("subject"): one for one in (*report["findings"], *report["notes"]) if one.get("kind") == "node-down"
+    }
+    absent = sorted(filter(None, down.keys() - {node["address"] for node in report["nodes"]}))
+    return {one.partition("@")[0]: GIVEN_UP if GIVEN_UP in down[one]["message"] else UNREGISTERED for one in absent}
 
 
 def _node_lines(report: dict[str, Any]) -> Iterator[str]:
@@ -144,8 +146,8 @@ def _node_lines(report: dict[str, Any]) -> Iterator[str]:
         yield f"    {embedded['mend']}"
     elif not report["nodes"] and not unregistered:
         yield "  this home has no storage node: start its coordinator with --storage"
-    for name in unregistered:
-        yield f"  {name}  {UNREGISTERED}"
+    for name, state in unregistered.items():
+        yield f"  {name}  {state}"
     for node in report["nodes"]:
         name = node["address"].partition("@")[0]
         if not node["answers"]:

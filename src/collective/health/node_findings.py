@@ -22,6 +22,7 @@ FULL_SHARE = 20  # one part in so many is left
 REPAIR_OR_REVOKE = "repair its disk and start it again; or give up what is on it: collective enroll revoke"
 REMOVE_EMBEDDED = "start the coordinator without --storage, then: collective enroll revoke node-01"
 FREE_OWN_FILES = "give up what was removed (`collective trash empty`), remove files, or add storage"
+GIVEN_UP = "has been away for over a day, so its copies count as lost"
 UNREGISTERED = "has not answered since the coordinator started"
 
 
@@ -69,14 +70,15 @@ def node_findings(
             yield Finding("warning", f"{name} cannot be emptied: {obstacle.message}", mend, "node-stays-full", name)
 
 
-def unregistered_findings(addresses: Iterable[str], problems: Mapping[str, tuple[str, str]]) -> Iterable[Finding]:
-    """Nodes that this home had before its coordinator started, and still waits for. `problems`: why some do not
-    start, and the remedy."""
+def unregistered_findings(
+    addresses: Iterable[str], problems: Mapping[str, tuple[str, str]], state: str = UNREGISTERED
+) -> Iterable[Finding]:
+    """Nodes that this home had, and that are not registered now. `problems`: why some do not start, and the remedy."""
     for address in sorted(addresses):
         mend = "start it, with --coordinator HOST:PORT if it runs and does not find this machine"
         mend += f"; if it is gone for good: collective enroll revoke {address.partition('@')[0]}"
         reason, mend = problems.get(address, ("", mend))
-        yield Finding("error", f"{address} {UNREGISTERED}{reason and f': {reason}'}", mend, "node-down", address)
+        yield Finding("error", f"{address} {state}{reason and f': {reason}'}", mend, "node-down", address)
 
 
 def _node_down(node: NodeRecord, start_error: tuple[str, str] | None) -> Finding:

@@ -25,6 +25,7 @@ from collective.health.key_safety import key_findings, key_notes, keys_document,
 from collective.health.lost_files import checking_findings, lost_file_findings, lost_files
 from collective.health.member_findings import access_findings, authority_findings
 from collective.health.node_findings import (
+    GIVEN_UP,
     drain_notes,
     full_storage_remedy,
     node_findings,
@@ -330,10 +331,12 @@ class StatusService:
             embedded_log = ""
         else:
             yield from unregistered_findings(unregistered - {embedded.address}, self.nodes.start_problems)
+        given_up = {*self.nodes.given_up} - unregistered - {embedded.address}
+        yield from unregistered_findings(given_up, self.nodes.start_problems, GIVEN_UP)
         when_full = partial(full_storage_remedy, self.catalog.reader)
         yield from node_findings(nodes, self.nodes.draining, embedded_log, start_error, when_full)
         yield from drain_notes(nodes, self.nodes.draining, embedded.address)
-        if not unregistered:
+        if not unregistered and not given_up:
             yield from storage_note(self.catalog.reader, nodes, embedded_log)
 
     def _member_findings(self, peers: Mapping[str, PeerState], invited: Set[str]) -> Iterable[Finding]:

@@ -31,7 +31,7 @@ from collective.daemon.coordinator.context import HomeContext
 from collective.daemon.home import Home
 from collective.health.expected_absence import parse_machine_names
 from collective.identity.renewal import can_renew
-from collective.transfer.nodes.absent_nodes import stopped_nodes, unregistered_nodes
+from collective.transfer.nodes.absent_nodes import nodes_on_record, stopped_nodes, unregistered_nodes
 from collective.transfer.nodes.free_space import space_on_nodes
 from collective.transfer.nodes.head_backup import compare_heads
 from collective.transfer.nodes.ticket_sessions import NodePolicy
@@ -69,6 +69,8 @@ class Maintenance:
     async def begin(self) -> None:
         """Work that is done once, before the rounds. While feeds are unverified nothing can be written, but reading
         works."""
+        registered = {str(node.address) for node in self._nodes.all()}
+        self._nodes.given_up |= self._long_absent_nodes() - nodes_on_record(self._catalog.reader) - registered
         if is_only_moved(self._catalog.writer):  # commands are to work as soon as the coordinator is ready
             await self._guarded("epochs", self._catalog.change(open_epochs))
         await self._guarded("datastores", self._make_datastores())
@@ -160,10 +162,9 @@ class Maintenance:
         """
         if self._catalog.writer.own_feed_is_unverified():
             return  # nothing is signed now; it is stated when the feed is verified
-        for address in (forgotten := await self._long_absent_nodes()):
-            await self._nodes.give_up(address)
+        await self._give_up_absent_nodes()
         published, nodes = self._catalog.reader.own_member_record(), self._nodes.descriptions()
-        known = {node.address for node in nodes} | self._nodes.withdrawn | forgotten
+        known = {node.address for node in nodes} | self._nodes.withdrawn | self._nodes.given_up
         nodes += [copy(node) for node in published.nodes if node.address not in known]
         self._mark_silent(nodes, published)
         settings = self._context.settings
@@ -192,18 +193,26 @@ class Maintenance:
         await self._catalog.write(lambda: self._catalog.writer.publish(record))
         self._catalog.notifier.notify()
 
-    async def _long_absent_nodes(self) -> set[str]:
-        """Nodes that have not registered for a day of running, over all restarts, unless they may be off at times.
+    async def _give_up_absent_nodes(self) -> None:
+        """Those that have not registered for a day of running, over all restarts, unless they may be off at times.
 
         The others stay on the member record: a coordinator that was just started does not know them yet, and looks for
         the heads that they keep at the addresses on the record.
         """
-        own, writer = self._context.own, self._catalog.writer
-        sleepers = parse_machine_names(self._context.config.alerts.not_always_on, own.address, own.federation_domain)
-        absent = (unregistered_nodes(self._catalog.reader, self._nodes) | stopped_nodes(self._nodes)) - sleepers
-        if absent != absent_seconds(writer).keys():
+        if (absent := self._absent_nodes()) != absent_seconds(self._catalog.writer).keys():
             await self._guarded("nodes", self._catalog.change(note_absent_nodes, absent))  # its disk may be full
-        return absent & {name for name, seconds in absent_seconds(writer).items() if seconds >= FORGET_NODES_SECONDS}
+        for address in self._long_absent_nodes():
+            if address in self._absent_nodes():  # it may have returned meanwhile
+                await self._nodes.give_up(address)
+
+    def _absent_nodes(self) -> set[str]:
+        own, nodes = self._context.own, self._nodes
+        sleepers = parse_machine_names(self._context.config.alerts.not_always_on, own.address, own.federation_domain)
+        return (unregistered_nodes(self._catalog.reader, nodes) | stopped_nodes(nodes)) - sleepers | nodes.given_up
+
+    def _long_absent_nodes(self) -> set[str]:
+        absent = absent_seconds(self._catalog.writer)
+        return {address for address, seconds in absent.items() if seconds >= FORGET_NODES_SECONDS}
 
     def _mark_silent(self, nodes: Sequence[feed_pb2.NodeCard], published: feed_pb2.Card) -> None:
         """Mark the nodes that serve no chunks. Only this tells other homes that the copies there cannot be read."""

@@ -65,6 +65,13 @@ def reachable_addresses(
     return addresses
 
 
+async def _disconnect(node: NodeRecord) -> None:
+    if node.probe is not None:
+        node.probe.cancel()
+    if node.connection is not None:
+        await node.connection.close()
+
+
 class NodeDirectory:
     """Nodes register with their own certificates. `client` calls a single one."""
 
@@ -76,7 +83,9 @@ class NodeDirectory:
         self._observer = observer
         self._nodes: dict[str, NodeRecord] = {}
         self.withdrawn: set[str] = set()
-        """Addresses of nodes that were revoked or given up, until a machine registers under the name."""
+        """Addresses of nodes that were revoked, until another machine registers under the name."""
+        self.given_up: set[str] = set()
+        """Addresses of nodes that are not waited for any more, until they return or are revoked."""
         self.draining: dict[str, CollectiveError | None] = {}
         """Addresses of nodes that are being emptied, and why one is not. They take nothing new."""
         self.unrepaired: set[bytes] = set()
@@ -109,6 +118,7 @@ class NodeDirectory:
         """Add a node, or update it; the same node keeps its record. Raises: Refused (another one has that name)."""
         address = parse_address(request.federated_address)
         self.withdrawn.discard(str(address))
+        self.given_up.discard(str(address))
         self.start_problems.pop(str(address), None)
         places = [endpoint.lane for endpoint in request.endpoints]
         port = self.embedded.port if str(address) == self.embedded.address else 0
@@ -142,18 +152,18 @@ class NodeDirectory:
     async def withdraw(self, address: str) -> None:
         """Stop using a node, whether it answers or not."""
         self.withdrawn.add(address)
-        node = self._nodes.pop(address, None)
-        if node is not None and node.probe is not None:
-            node.probe.cancel()
-        if node is not None and node.connection is not None:
-            await node.connection.close()
+        self.given_up.discard(address)
+        if (node := self._nodes.pop(address, None)) is not None:
+            await _disconnect(node)
 
     async def give_up(self, address: str) -> None:
-        """Stop waiting for a registered node, so that what only it has counts as lost."""
-        if address in self._nodes:
+        """Stop waiting for a node, so that what only it has counts as lost."""
+        node = self._nodes.pop(address, None)
+        self.given_up.add(address)
+        if node is not None:
             self._observer.warning("nodes.given_up", node=address)
-            await self.withdraw(address)
             self.on_possible_loss()
+            await _disconnect(node)
 
     async def wait_registered(self, timeout_seconds: float) -> bool:
         """True as soon as a node is registered, False after the timeout."""

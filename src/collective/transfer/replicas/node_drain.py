@@ -99,7 +99,9 @@ class NodeDrain:
     async def tick(self, now: float) -> None:
         """A round for each node that is due, `now` in monotonic seconds."""
         known = {str(node.address) for node in self.nodes.all()} | {node.address for node in self.nodes.awaited}
-        for address in self._due.keys() - known:  # removed from this home; a new node may get its name
+        for address in (
+            self._due.keys() - known - self.nodes.given_up
+        ):  # removed from this home; a new node may get its name
             self.forget(address)
         self._keep(self.nodes.draining)
         for node in self.nodes.all():

@@ -40,7 +40,7 @@ class NodeWithdrawal:
     def is_node(self, address: str) -> bool:
         """Whether a machine is, or was, a storage node of this home."""
         registered = {str(node.address) for node in self.nodes.all()}
-        return address in registered | nodes_on_record(self.catalog.reader)
+        return address in registered | self.nodes.given_up | nodes_on_record(self.catalog.reader)
 
     def is_embedded(self, address: str) -> bool:
         """Whether the coordinator runs this node itself."""
