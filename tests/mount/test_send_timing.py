@@ -449,3 +449,20 @@ async def test_a_log_that_is_rotated_just_after_a_chunk_filled_has_its_end(
         mount.rename(number, b"log", b"log.1")
         await until(lambda: "rename" in changes(mount.committer))
         assert world.read(b"log.1")[-3:] == b"abc"
+
+
+@pytest.mark.parametrize(("rest_seconds", "kept"), [(0, b"one"), (6, b"two")])
+async def test_a_deferred_content_is_sent_before_a_rewrite_unless_that_goes_on_all_the_time(
+    world: World, monkeypatch: pytest.MonkeyPatch, rest_seconds: int, kept: bytes
+) -> None:
+    monkeypatch.setattr(send_timing, "BURST_SECONDS", 0.0)
+    async with mounted(world, may_defer=True) as mount:
+        song = await mount.put(b"song", bytes(MIB))
+        for tag in (b"one", b"two"):
+            await mount.replay.wait()
+            mount.opened(song)
+            await mount.write(song, 0, tag)
+            mount.closed(song)
+        mount.clock.advance(rest_seconds)
+        await mount.replay.save_deferred(world.ino(song), is_rewritten=True)
+        assert world.read(b"song")[:3] == kept

@@ -272,6 +272,11 @@ def _print_pending(
         on_the_way = f" {format_unsent(under_way)} of mounts on the way." if under_way else ""
         verdict = "Whether anything is held up is not known." if is_incomplete else "Nothing is held up."
         say("Nothing would be discarded." if is_dry_run else verdict + on_the_way)
+    if not is_dry_run and (deferred := sum(row.get("deferred_files", 0) for row in home.read_mounts())):
+        say(
+            f"The last edits of {format_count(deferred, 'often edited file')} stay in their mount for a while, to save"
+            " space. `collective get` of a file or its folder sends them."
+        )
 
 
 def _save(folder: Path) -> None:

@@ -40,6 +40,7 @@ REPEATED_EVENTS = (  # during an outage, with each retry or for each file
     "replay.journal_failed",
     "replay.not_as_asked",
     "replay.upload_waits",
+    "replay.version_not_kept",
     "replay.waits",
 )
 

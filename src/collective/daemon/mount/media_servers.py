@@ -10,7 +10,7 @@ import asyncio
 import json
 import os
 import re
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import partial
@@ -22,7 +22,7 @@ from collective.catalog.queries.changed_folders import ChangedFolders
 from collective.core.clock import Clock
 from collective.core.disk_threads import DiskThreads
 from collective.core.errors import CollectiveError, Refused
-from collective.core.mount_table import find_mount, real_directory
+from collective.core.mount_table import real_directory
 from collective.core.observe import Observer
 from collective.core.tasks import is_set_within
 from collective.daemon.config_notify import MediaServerConfig
@@ -130,15 +130,6 @@ class MediaServers:
 def reads_mount(server: MediaServerConfig, mountpoint: Path) -> bool:
     """Whether it is to hear of changes in this `real_directory`."""
     return not server.mount or real_directory(Path(server.mount)) == mountpoint
-
-
-def misdirected(servers: Iterable[MediaServerConfig], mountpoint: Path) -> Iterator[tuple[tuple[str, str], str]]:
-    """As `MediaServers.failures`: the servers whose `mount` cannot be a mount point, so that no mount notifies them."""
-    for server in servers:
-        named = real_directory(Path(server.mount))
-        if server.mount and (mountpoint in named.parents or not (find_mount(named) or os.path.lexists(named))):
-            reason = f"its `mount` in `notify`, {server.mount}, is no mount point; this mount is at {mountpoint}"
-            yield (server.type, server.url), f"{server.type} is not notified of new files: {reason}"
 
 
 def _as_text(folder: str) -> str:

@@ -34,7 +34,7 @@ from collective.daemon.home import Home
 from collective.daemon.library_client import ReadSide, dial_own_coordinator, open_read_side, stay_connected
 from collective.daemon.mount.coordinator_client import CoordinatorClient
 from collective.daemon.mount.journal_upload import open_log, open_writer
-from collective.daemon.mount.media_servers import MediaServers, misdirected, reads_mount
+from collective.daemon.mount.media_servers import MediaServers, reads_mount
 from collective.daemon.mount.read_only_space import ReadOnlySpace
 from collective.daemon.own_addresses import watch_addresses
 from collective.daemon.runtime import first_error, until_stopped
@@ -178,7 +178,6 @@ async def _serve(parts: _Parts, record: Path, stack: AsyncExitStack, is_ready: C
     servers = [server for server in home.media_servers() if reads_mount(server, settings.mountpoint)]
     open_reader = partial(Reader.open, home.database, side.reader.own_domain)
     media = MediaServers(servers, settings, open_reader, observer, parts.clock)
-    media.failures.update(misdirected(home.media_servers(), settings.mountpoint))
     parts.media = media
     names, preparation = _shown(side, settings, stack)
     parts.merged = names if isinstance(names, MergedTree) else None
@@ -330,6 +329,7 @@ def _figures(parts: _Parts) -> dict[str, object]:
         "bytes_by_member": parts.side.fetcher.bytes_by_member(),
         "paths": parts.side.data_paths(),
         "pending": writer.write_back.unsent_records() if writer is not None else 0,
+        "deferred_files": writer.write_back.deferred_count if writer is not None else 0,
         "trouble": parts.merged.trouble() if parts.merged else writer.trouble if writer else "",
         "notify_failures": list(parts.media.failures.copy().values()) if parts.media is not None else [],
         "loop": holds_document(parts.watch.report()),

@@ -178,6 +178,7 @@ class TreeChanges:
             self._add_precondition(store, removed, operation)
             return operation, of_directory
 
+        await self._save_deferred(parent_ino, name)
         done = await self._commits.commit(store, leased, plan, is_removal=True)
         assert done is not None
         self._leases.removed(key, name)
@@ -243,6 +244,7 @@ class TreeChanges:
             return operation, _is_of_directory(node, existing, flags)
 
         if not flags:
+            await self._save_deferred(*new)
             await self._lease_replaced(store, old, new)
         done = await self._commits.commit(store, leased, plan, exclusive=flags == RENAME_NO_REPLACE)
         if done is None or flags & RENAME_EXCHANGE:
@@ -367,6 +369,11 @@ class TreeChanges:
         """Open handles keep a file whose last name is about to be removed. The removal may still fail."""
         if node.link_count == 1 and self._files.is_open(node.ino):
             self._view.overlay.keep(node.ino)
+
+    async def _save_deferred(self, parent_ino: int, name: bytes) -> None:
+        """Before a file loses its last name."""
+        if self._write_back.deferred_count and (node := self._find(parent_ino, name)) and node.link_count == 1:
+            await self._write_back.save_deferred(node.ino)
 
     def _name_removed(self, node: Node, operation: feed_pb2.TreeOperation) -> None:
         """Tell write-back if a file has lost its last name; `node` is from before the removal."""

@@ -39,7 +39,7 @@ from collective.mount.writeback.ordering import Keys, keys_of
 from collective.mount.writeback.path_scope import PathScope
 from collective.mount.writeback.recovery import is_empty, keeps_name, requeue_journal
 from collective.mount.writeback.send_queue import BACKLOG_OPERATIONS, HOLD_SECONDS, QueuedChange, StoreQueue
-from collective.mount.writeback.send_timing import SendTiming
+from collective.mount.writeback.send_timing import LEFT_SECONDS, SendTiming
 from collective.mount.writeback.unsent import UnsentChange
 from collective.mount.writeback.uploads import UploadPacer, Uploads
 from collective.wire import control_pb2, feed_pb2
@@ -90,6 +90,7 @@ class WriteBack:
         )
         self._queues: dict[bytes, StoreQueue] = {}
         self._closing: dict[int, None] = {}  # closed, and not released yet
+        self._deferred: dict[int, int] = {}  # by ino: the last record of a content that was closed and not sent
         self._removed: dict[DirtyFile, tuple[float, Callable[[DirtyFile], object]]] = {}  # deadline and how to drop
 
         # background work
@@ -298,6 +299,8 @@ class WriteBack:
         journal = self._transaction_journal(file)
         if journal is not None or self._timing.is_due(file, self._clock.monotonic()):
             self._flusher.ask(file, last=True)
+        elif file.records:
+            self._deferred[ino] = file.records[-1]
         self._timing.closed(ino)
         if journal is not None:
             self._flusher.ask(journal, last=True)  # other homes need it to repair the database
@@ -344,6 +347,31 @@ class WriteBack:
         file.may_be_complete = True
         if not file.writers and file.unsent_since < math.inf:
             self._flusher.ask(file, last=True)
+
+    @property
+    def deferred_count(self) -> int:
+        """How many closed files wait to be sent (send_timing); exact after a tick."""
+        return len(self._deferred)
+
+    async def save_deferred(self, ino: int, *, is_rewritten: bool = False) -> None:
+        """Before a file is removed or emptied: send the content that it was closed with, if that is deferred, so that
+        the trash or a version has it. Not of a file that `is_rewritten` all the time, nor where space is scarce."""
+        if (file := self._deferred_file(ino)) is None or self.dirty.need.is_scarce():
+            return
+        if is_rewritten and self._clock.monotonic() < file.touched + LEFT_SECONDS:
+            return
+        del self._deferred[ino]
+        self._flusher.ask(file, last=True)
+        try:
+            async with asyncio.timeout(CONTENT_SECONDS):
+                await self.flush(file.store_id, ino, patient=False)
+        except (CollectiveError, TimeoutError) as error:
+            self._observer.warning("replay.version_not_kept", reason=str(error) or "it took too long")
+
+    def _deferred_file(self, ino: int) -> DirtyFile | None:
+        """The file, unless it was sent or changed since its close."""
+        file = self.dirty.get(ino) if ino in self._deferred else None
+        return file if file is not None and not file.unowned and file.records[-1:] == [self._deferred[ino]] else None
 
     def content_at_removal(self, file: DirtyFile) -> feed_pb2.Content | None:
         """The content that the library will have if the file is removed now and its upload is cancelled. None for a new
@@ -663,6 +691,7 @@ class WriteBack:
             if not file.writers or self._transaction_journal(file) is None:
                 self._flusher.ask(file, last=not file.writers)
         self._timing.expire(now)
+        self._deferred = {ino: seq for ino, seq in self._deferred.items() if self._deferred_file(ino)}
         self._fewest_records = min(self._fewest_records, self.journal.unsettled_count)
         if self.journal.unsettled_count > self._fewest_records + GATHERED_RECORDS:
             self._relieve_pressure(FEW_RECORDS)
