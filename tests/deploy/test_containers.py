@@ -85,7 +85,7 @@ def test_the_image_keeps_new_homes_on_volumes(tmp_path: Path, monkeypatch: pytes
     for name in ("configs", "configs/inside"):
         Home(tmp_path / name).check_unused()
     for name in ("elsewhere", "run/home"):
-        with pytest.raises(Misconfigured, match="on no volume"):
+        with pytest.raises(Misconfigured, match="would be lost with the container"):
             Home(tmp_path / name).check_unused()
     (home := Home(tmp_path)).note_start(unit_start_line())
     assert home.start_line == "docker compose up -d"

@@ -128,8 +128,7 @@ def test_status_says_while_a_server_cannot_be_told(federation: Federation, serve
 
 def test_status_names_a_mount_setting_that_no_mount_can_match(federation: Federation, tmp_path: Path) -> None:
     alice = federation.found("alice")
-    (tmp_path / "other").mkdir()
-    named = {"jellyfin": "libary", "plex": "library/media", "webhook": "other"}
+    named = {"jellyfin": "libary", "plex": "library/media", "webhook": "library"}
     config = json.loads((alice.path / "config.json").read_text())
     config["notify"] = [
         {"type": kind, "url": "http://127.0.0.1:1", "mount": str(tmp_path / folder)} for kind, folder in named.items()
@@ -137,5 +136,7 @@ def test_status_names_a_mount_setting_that_no_mount_can_match(federation: Federa
     (alice.path / "config.json").write_text(json.dumps(config))
     alice.start()
     alice.ok("mount", tmp_path / "library", "--read-only")
-    lines = [line.split()[0] for line in alice.ok("status").out.splitlines() if "is not notified" in line]
-    assert lines == ["jellyfin", "plex"]
+    assert [one["subject"] for one in alice.status()["notes"] if one["kind"] == "notify-unmounted"] == [
+        "jellyfin",
+        "plex",
+    ]

@@ -21,9 +21,10 @@ def check_on_volume(folder: Path, settings: str, usual: str) -> None:
     if not in_container():
         return
     around = mount_around(real_directory(folder))
-    if around is None or around.mountpoint == Path("/") or around.kind in MEMORY_KINDS:
+    is_in_memory = around is not None and around.kind in MEMORY_KINDS
+    if around is None or around.mountpoint == Path("/") or is_in_memory:
         raise Misconfigured(
-            f"{folder} is on no volume, and would be lost with the container",
+            f"{folder} is {'in memory' if is_in_memory else 'on no volume'}, and would be lost with the container",
             f"leave out {settings}, and name the machine's folder under volumes: - /mnt/FOLDER:{usual};"
             f" for a trial, set {CONTAINER_VARIABLE} to nothing",
         )

@@ -14,6 +14,7 @@ from collective.catalog import Catalog
 from collective.catalog.queries.reader import Reader
 from collective.core.address import FederatedAddress, parse_pattern
 from collective.core.errors import CollectiveError, Misconfigured
+from collective.core.mount_table import real_directory
 from collective.daemon.config import CoordinatorConfig, DataStoreConfig, config_warnings
 from collective.daemon.coordinator.context import CoordinatorSettings, HomeContext
 from collective.daemon.coordinator.maintenance import datastores_to_make
@@ -45,6 +46,8 @@ class ConfigChanges:
         if written != self._written:
             self._written, self._found = written, list(self._compare())
         yield from self._found
+        if any(server.mount for server in self.config.notify):
+            yield from _notify_notes(self.config, self.home)
         if self.home.identity.exists():
             try:
                 open_home_keys(self.home.identity)
@@ -162,3 +165,15 @@ def _listening_warnings(context: HomeContext, settings: CoordinatorSettings) -> 
         f"other members call {advertised[0]} (network.endpoints), but this home listens on {settings.listen}"
         " alone: unless something forwards calls there, start it with --federation or set coordinator.listen"
     ]
+
+
+def _notify_notes(config: CoordinatorConfig, home: Home) -> Iterator[Finding]:
+    """Media servers that none of the running mounts notifies."""
+    mounted = {Path(row["directory"]) for row in home.read_mounts(in_any_container=True)}
+    for server in config.notify if mounted else ():
+        named = Path(server.mount).absolute()
+        is_inside = not mounted.isdisjoint(named.parents)  # resolving that would wait for a mount that hangs
+        if server.mount and (is_inside or real_directory(named) not in mounted):
+            what = f"{server.type} is not notified of new files: nothing is mounted at {server.mount}"
+            mend = f"correct its `mount` in `notify`; there are mounts at {', '.join(sorted(map(str, mounted)))}"
+            yield Finding("note", what, mend, "notify-unmounted", server.type)
