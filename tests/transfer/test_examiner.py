@@ -18,6 +18,7 @@ from support.memory import tmp_path as tmp_path
 from collective.catalog import datastores, holdings
 from collective.catalog.proofs import failed_members, unproven_members
 from collective.chunks import encrypt_chunk, page_name
+from collective.core.errors import Corrupt, NotFound
 from collective.core.layout import ChunkReference, encode_page
 from collective.transfer.replicas import examiner
 from collective.transfer.replicas.examiner import Examiner
@@ -399,3 +400,12 @@ async def test_a_long_search_that_finds_nothing_to_ask_is_not_repeated_at_once(w
         for searches in (1, 1, 1, 2):
             await world.asks.rounds(4)
             assert search.call_count == searches
+
+
+@pytest.mark.parametrize(("error", "checks"), [(Corrupt("wrong bytes"), 1), (NotFound("no such chunk"), 0)])
+async def test_a_member_is_told_of_its_rotten_chunk(world: World, error: Exception, checks: int) -> None:
+    """Else it keeps stating the copy until its monthly check, and with two homes no other can take it."""
+    holder = AsyncMock(read_verified=AsyncMock(side_effect=error), check=AsyncMock(side_effect=Corrupt("set aside")))
+    with patch.object(world.asks, "_segment_at", AsyncMock(return_value=(0, b"page", b"id", 3))):
+        assert await world.asks._read(holder, Challenge((world.store, b"v"), 0.5)) is ChallengeResult.MISSING
+    assert holder.check.await_count == checks

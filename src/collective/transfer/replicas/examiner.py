@@ -361,12 +361,18 @@ class Examiner:
 
     async def _read(self, holder: Holder, question: Challenge) -> ChallengeResult:
         """Read one segment with its chunk's hashes, and compare them with the chunk's id."""
+        found = None
         try:
             found = await self._segment_at(holder.domain, question)
             if found is not None:  # else there is nothing to show: a hole
                 page_index, page, id_, segment = found
                 await holder.read_verified(id_, page_index, page, segment)
-        except (NotFound, Corrupt):
+        except NotFound:
+            return ChallengeResult.MISSING
+        except Corrupt:
+            if found is not None:  # the member then sets the chunk aside, and has it sent again
+                with suppress(CollectiveError):
+                    await holder.check(id_, page_index, page)
             return ChallengeResult.MISSING
         except CollectiveError:
             return ChallengeResult.SILENCE
