@@ -10,6 +10,7 @@ from support.clocks import ManualClock
 from support.memory import tmp_path as tmp_path
 
 from collective.catalog.retention.running_time import note_running
+from collective.core.errors import Misconfigured
 from collective.core.observe import SILENT
 from collective.daemon.coordinator.context import open_context
 from collective.daemon.coordinator.maintenance import Maintenance
@@ -17,7 +18,9 @@ from collective.daemon.coordinator.wiring import CoordinatorServices
 from collective.daemon.founding import Reachability, found_home
 from collective.daemon.home import Home
 from collective.transfer.nodes.absent_nodes import nodes_on_record
-from collective.wire import control_pb2
+from collective.transfer.nodes.directory import NodeDirectory
+from collective.transfer.replicas.node_drain import UNDONE
+from collective.wire import control_pb2, lane_pb2
 
 NODE = "node-02@alice.media.collective"
 
@@ -37,7 +40,7 @@ async def test_a_home_that_is_off_every_night_stops_waiting_for_a_dead_node(tmp_
             maintenance = Maintenance(context, Mock(), AsyncMock())
             await maintenance.begin()
             if registers:
-                context.nodes.register(control_pb2.RegisterNodeRequest(federated_address=NODE))
+                await register(context.nodes)
             note_running(context.catalog.writer, 16 * 3600)
             await maintenance._update_member_record()
             on_record.append(NODE in nodes_on_record(context.catalog.reader))
@@ -45,22 +48,31 @@ async def test_a_home_that_is_off_every_night_stops_waiting_for_a_dead_node(tmp_
     assert on_record == [True, True, True, True, may_be_off]
 
 
-@pytest.mark.parametrize("still_registers", [False, True])
-async def test_a_home_that_is_always_on_stops_waiting_too(tmp_path: Path, still_registers: bool) -> None:
+async def register(nodes: NodeDirectory, *, works: bool = True) -> None:
+    error = Misconfigured("the disk is not mounted any more", "mount it")
+    nodes.client.call = AsyncMock(return_value=lane_pb2.NodeStatusReply(), side_effect=None if works else error)
+    nodes.register(control_pb2.RegisterNodeRequest(federated_address=NODE))
+    await nodes.refresh()
+
+
+async def test_a_running_node_is_given_up_while_its_disk_is_dead(tmp_path: Path) -> None:
     home, clock = Home(tmp_path / "alice"), ManualClock()
     found_home(home, clock, "media.collective", "alice.media.collective", Reachability([]), ())
     with home.locked():
         parts = CoordinatorServices(context := open_context(home, clock, SILENT))
         maintenance, context.nodes.on_possible_loss = Maintenance(context, Mock(), AsyncMock()), Mock()
-        node = context.nodes.register(control_pb2.RegisterNodeRequest(federated_address=NODE))
-        on_record = []
-        for hours in (0, 16, 16, 16):
-            note_running(context.catalog.writer, hours * 3600)
-            node.registered_at -= 0 if still_registers else hours * 3600
+        on_record, problems = [], []
+        for works in (True, False, False, False, False, True):
+            await register(context.nodes, works=works)
+            note_running(context.catalog.writer, 16 * 3600)
             await maintenance._update_member_record()
+            await parts.storage.drain.tick(0.0)
             on_record.append(NODE in nodes_on_record(context.catalog.reader))
-        assert on_record == [True, True, True, still_registers]
-        assert context.nodes.on_possible_loss.called != still_registers
+            problems.append(NODE in context.nodes.problems())
+        assert on_record == [True, True, True, False, False, True]
+        assert problems == [not one for one in on_record]
+        context.nodes.on_possible_loss.assert_called_once()
+        assert list(home.draining()) == [UNDONE + NODE], "a round deletes its duplicates"
         await parts.close()
 
 
@@ -68,14 +80,14 @@ async def test_a_home_that_is_always_on_stops_waiting_too(tmp_path: Path, still_
 async def test_a_node_that_was_given_up_is_known_until_it_returns_or_is_revoked(tmp_path: Path, returns: bool) -> None:
     home, clock = Home(tmp_path / "alice"), ManualClock()
     found_home(home, clock, "media.collective", "alice.media.collective", Reachability([]), ())
-    request, known = control_pb2.RegisterNodeRequest(federated_address=NODE), []
+    known = []
     for start in range(5):
         with home.locked():
             parts = CoordinatorServices(context := open_context(home, clock, SILENT))
             maintenance = Maintenance(context, Mock(), AsyncMock())
             await maintenance.begin()
             if start == 0 or (start == 3 and returns):
-                context.nodes.register(request)
+                await register(context.nodes)
             elif start == 3:
                 await parts.storage.withdrawal.withdraw(NODE)
             note_running(context.catalog.writer, 25 * 3600 if start == 1 else 0)

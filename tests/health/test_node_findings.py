@@ -74,7 +74,7 @@ def test_nodes_have_a_moment_to_register(monkeypatch: pytest.MonkeyPatch, second
     service = Mock(nodes=nodes, started_at=0, catalog=Mock(clock=Mock(monotonic=lambda: seconds)))
     status = lane_pb2.NodeStatusReply(capacity_bytes=OFFERED, free_bytes=OFFERED)
     there = NodeRecord(parse_address(third), OFFERED, {}, [], [], status=status)
-    service.nodes.start_problems, service.nodes.given_up = {}, set()
+    service.nodes.start_problems, service.nodes.given_up, service.nodes.problems = {}, set(), dict
     assert [found.kind for found in report.StatusService._node_findings(service, [there])] == kinds
 
 

@@ -32,6 +32,7 @@ def status_service(catalog: Catalog) -> StatusService:
             all=list,
             start_problems={},
             given_up=set(),
+            problems=dict,
         ),
     )
     return StatusService(

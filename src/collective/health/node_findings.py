@@ -22,7 +22,7 @@ FULL_SHARE = 20  # one part in so many is left
 REPAIR_OR_REVOKE = "repair its disk and start it again; or give up what is on it: collective enroll revoke"
 REMOVE_EMBEDDED = "start the coordinator without --storage, then: collective enroll revoke node-01"
 FREE_OWN_FILES = "give up what was removed (`collective trash empty`), remove files, or add storage"
-GIVEN_UP = "has been away for over a day, so its copies count as lost"
+GIVEN_UP = "has been unusable for over a day, so its copies count as lost"
 UNREGISTERED = "has not answered since the coordinator started"
 
 

@@ -331,8 +331,11 @@ class StatusService:
             embedded_log = ""
         else:
             yield from unregistered_findings(unregistered - {embedded.address}, self.nodes.start_problems)
-        given_up = {*self.nodes.given_up} - unregistered - {embedded.address}
-        yield from unregistered_findings(given_up, self.nodes.start_problems, GIVEN_UP)
+        given_up = {*self.nodes.given_up} - unregistered
+        problems = self.nodes.problems() | ({embedded.address: start_error} if start_error[0] else {})
+        yield from unregistered_findings(given_up, problems, GIVEN_UP)
+        if embedded.address in given_up:
+            embedded_log = ""
         when_full = partial(full_storage_remedy, self.catalog.reader)
         yield from node_findings(nodes, self.nodes.draining, embedded_log, start_error, when_full)
         yield from drain_notes(nodes, self.nodes.draining, embedded.address)

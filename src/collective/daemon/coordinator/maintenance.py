@@ -31,7 +31,7 @@ from collective.daemon.coordinator.context import HomeContext
 from collective.daemon.home import Home
 from collective.health.expected_absence import parse_machine_names
 from collective.identity.renewal import can_renew
-from collective.transfer.nodes.absent_nodes import nodes_on_record, stopped_nodes, unregistered_nodes
+from collective.transfer.nodes.absent_nodes import absent_nodes, nodes_on_record
 from collective.transfer.nodes.free_space import space_on_nodes
 from collective.transfer.nodes.head_backup import compare_heads
 from collective.transfer.nodes.ticket_sessions import NodePolicy
@@ -194,21 +194,20 @@ class Maintenance:
         self._catalog.notifier.notify()
 
     async def _give_up_absent_nodes(self) -> None:
-        """Those that have not registered for a day of running, over all restarts, unless they may be off at times.
+        """Those that have given no status for a day of running, over all restarts, unless they may be off at times.
 
         The others stay on the member record: a coordinator that was just started does not know them yet, and looks for
         the heads that they keep at the addresses on the record.
         """
         if (absent := self._absent_nodes()) != absent_seconds(self._catalog.writer).keys():
             await self._guarded("nodes", self._catalog.change(note_absent_nodes, absent))  # its disk may be full
-        for address in self._long_absent_nodes():
-            if address in self._absent_nodes():  # it may have returned meanwhile
-                await self._nodes.give_up(address)
+        for address in self._long_absent_nodes() & self._absent_nodes():  # one may have returned meanwhile
+            self._nodes.give_up(address)
 
     def _absent_nodes(self) -> set[str]:
         own, nodes = self._context.own, self._nodes
         sleepers = parse_machine_names(self._context.config.alerts.not_always_on, own.address, own.federation_domain)
-        return (unregistered_nodes(self._catalog.reader, nodes) | stopped_nodes(nodes)) - sleepers | nodes.given_up
+        return set(absent_nodes(self._catalog.reader, nodes.all())) - sleepers | nodes.given_up
 
     def _long_absent_nodes(self) -> set[str]:
         absent = absent_seconds(self._catalog.writer)

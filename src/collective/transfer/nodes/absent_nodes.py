@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import time
 from collections.abc import Iterable, Sequence
 
 from collective.catalog.queries.reader import Reader
@@ -12,7 +11,6 @@ from collective.transfer.nodes.directory import NodeDirectory
 from collective.transfer.nodes.record import NodeRecord
 
 POLL_SECONDS = 0.2
-STOPPED_SECONDS = 180.0  # three registrations
 RESTART_SECONDS = 10.0  # a mount sends nothing else meanwhile, and must answer the recall of a lease within 15
 
 
@@ -39,12 +37,6 @@ def members_with_only_silent_nodes(reader: Reader) -> set[str]:
 def unregistered_nodes(reader: Reader, nodes: NodeDirectory) -> set[str]:
     """The addresses of nodes on the member record that have not registered since the coordinator started."""
     return nodes_on_record(reader) - {str(node.address) for node in nodes.all()}
-
-
-def stopped_nodes(nodes: NodeDirectory) -> set[str]:
-    """The addresses of registered nodes that do not answer, and have stopped registering."""
-    before = time.monotonic() - STOPPED_SECONDS
-    return {str(node.address) for node in nodes.all() if node.status is None and node.registered_at < before}
 
 
 def absent_nodes(reader: Reader, nodes: Iterable[NodeRecord]) -> list[str]:

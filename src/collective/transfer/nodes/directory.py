@@ -7,7 +7,6 @@ import contextlib
 import errno
 import itertools
 import math
-import time
 from collections.abc import Callable, Iterable, Sequence
 
 from collective.chunks import CandidateNode, rank_nodes
@@ -65,13 +64,6 @@ def reachable_addresses(
     return addresses
 
 
-async def _disconnect(node: NodeRecord) -> None:
-    if node.probe is not None:
-        node.probe.cancel()
-    if node.connection is not None:
-        await node.connection.close()
-
-
 class NodeDirectory:
     """Nodes register with their own certificates. `client` calls a single one."""
 
@@ -85,7 +77,8 @@ class NodeDirectory:
         self.withdrawn: set[str] = set()
         """Addresses of nodes that were revoked, until another machine registers under the name."""
         self.given_up: set[str] = set()
-        """Addresses of nodes that are not waited for any more, until they return or are revoked."""
+        """Addresses of nodes that are not waited for any more, until they give a status again or are revoked."""
+        self._unusable: dict[str, NodeRecord] = {}  # those of them that have registered: only asked for their status
         self.draining: dict[str, CollectiveError | None] = {}
         """Addresses of nodes that are being emptied, and why one is not. They take nothing new."""
         self.unrepaired: set[bytes] = set()
@@ -118,7 +111,6 @@ class NodeDirectory:
         """Add a node, or update it; the same node keeps its record. Raises: Refused (another one has that name)."""
         address = parse_address(request.federated_address)
         self.withdrawn.discard(str(address))
-        self.given_up.discard(str(address))
         self.start_problems.pop(str(address), None)
         places = [endpoint.lane for endpoint in request.endpoints]
         port = self.embedded.port if str(address) == self.embedded.address else 0
@@ -128,17 +120,18 @@ class NodeDirectory:
                 "enrol that one under its own name, at the coordinator: collective enroll token --as node-02",
             )
         endpoints = reachable_addresses(request.endpoints, own_endpoints)
-        record = self._nodes.get(str(address))
+        records = self._unusable if str(address) in self.given_up else self._nodes
+        record = records.get(str(address))
         if record is None:
             record = NodeRecord(address, request.capacity, dict(request.labels), endpoints, places)
-            self._nodes[str(address)] = record
+            records[str(address)] = record
             self._observer.info("nodes.registered", node=str(address), capacity_bytes=request.capacity)
         elif record.places != places:
             record.status = None
             self.client.disconnect(record)
         record.capacity_bytes, record.labels = request.capacity, dict(request.labels)
         record.endpoints, record.places = endpoints, places
-        record.reads_many_layouts, record.registered_at = request.reads_many_layouts, time.monotonic()
+        record.reads_many_layouts = request.reads_many_layouts
         self._registered.set()
         return record
 
@@ -153,17 +146,26 @@ class NodeDirectory:
         """Stop using a node, whether it answers or not."""
         self.withdrawn.add(address)
         self.given_up.discard(address)
-        if (node := self._nodes.pop(address, None)) is not None:
-            await _disconnect(node)
+        node = self._nodes.pop(address, None) or self._unusable.pop(address, None)
+        if node is not None and node.probe is not None:
+            node.probe.cancel()
+        if node is not None and node.connection is not None:
+            await node.connection.close()
 
-    async def give_up(self, address: str) -> None:
-        """Stop waiting for a node, so that what only it has counts as lost."""
-        node = self._nodes.pop(address, None)
-        self.given_up.add(address)
-        if node is not None:
+    def give_up(self, address: str) -> None:
+        """Stop waiting for a node, so that what only it has counts as lost; unless it has just come back."""
+        if (node := self._nodes.get(address)) is not None:
+            if not node.is_reported_silent:
+                return
+            self._unusable[address] = self._nodes.pop(address)
             self._observer.warning("nodes.given_up", node=address)
             self.on_possible_loss()
-            await _disconnect(node)
+        self.given_up.add(address)
+
+    def problems(self) -> dict[str, tuple[str, str]]:
+        """By address: why nodes that are not in use do not work, and the remedy, where that is known."""
+        troubles = {address: node.trouble for address, node in dict(self._unusable).items() if node.trouble[0]}
+        return troubles | self.start_problems
 
     async def wait_registered(self, timeout_seconds: float) -> bool:
         """True as soon as a node is registered, False after the timeout."""
@@ -252,6 +254,8 @@ class NodeDirectory:
 
     async def _candidates(self) -> list[CandidateNode]:
         """The nodes with a fresh status; at least one is writable. Raises: Unreachable."""
+        if not self._nodes and self.given_up:
+            raise Unreachable(f"{min(self.given_up)} has been unusable for over a day", "see `collective status`")
         if not self._nodes and self.embedded.log and not await self.wait_registered(START_SECONDS):
             reason, hint = self.embedded.start_error()
             raise Unreachable(
@@ -406,7 +410,8 @@ class NodeDirectory:
     async def refresh(self) -> None:
         """Ask every node for its status; a node that does not answer has none."""
         asked = asyncio.get_running_loop().time()
-        await asyncio.gather(*map(self._refresh_or_probe, self.all()))  # a hung node delays no other's status
+        nodes = [*self.all(), *self._unusable.values()]
+        await asyncio.gather(*map(self._refresh_or_probe, nodes))  # a hung node delays no other's status
         self._refreshed = asked
         is_writable = any(node.writable_status for node in self.all())
         self._unwritable_since = math.inf if is_writable else min(asked, self._unwritable_since)
@@ -425,6 +430,9 @@ class NodeDirectory:
             if node.instance_id not in (None, status.instance_id):
                 self.on_possible_loss()
             node.instance_id = status.instance_id
+            if self._unusable.pop(address := str(node.address), None):
+                self._nodes[address] = node
+                self.given_up.discard(address)
             if str(node.address) in self.draining:  # it has no share in what is free of its file system
                 status.capacity_bytes, status.free_bytes, status.file_system = status.used_bytes, 0, b""
             node.status, node.is_empty = status, not status.chunk_count
@@ -467,7 +475,8 @@ class NodeDirectory:
             missing.extend(reply.missing_chunks)
 
     async def close(self) -> None:
-        await end_all([task for task in (self._refreshing, *(node.probe for node in self.all())) if task is not None])
-        for node in self.all():
+        nodes = [*self.all(), *self._unusable.values()]
+        await end_all([task for task in (self._refreshing, *(node.probe for node in nodes)) if task is not None])
+        for node in nodes:
             if node.connection is not None:
                 await node.connection.close()

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import math
-import time
 from collections.abc import Callable
 from dataclasses import dataclass, field
 
@@ -44,7 +43,6 @@ class NodeRecord:
     search_rank: float = 0.0  # lowest first: minus the time of its last hit, or the time of its last failure
     skipped_until: float = 0.0  # by `holding_now`: after a failed search, for as long as that took
     silent_since: float = math.inf  # the start of the first failed call after its last answer
-    registered_at: float = field(default_factory=time.monotonic)  # a running node does so every minute
     is_reported_silent: bool = False
     is_reported_without_heads: bool = False
     trouble: tuple[str, str] = ("", "")  # why it cannot store chunks, if known, and the remedy

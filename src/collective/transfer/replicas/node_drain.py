@@ -3,7 +3,8 @@
     copied by the node itself -> the other node checks them, a minute later -> deleted here
 
 In that minute a reader that asks one node after the other for a chunk finds it on one of them. After `--undo`, one more
-round deletes from the node what other nodes have received by then.
+round deletes from the node what other nodes have received by then. So does one after the return of a node that was
+given up.
 """
 
 from __future__ import annotations
@@ -99,10 +100,10 @@ class NodeDrain:
     async def tick(self, now: float) -> None:
         """A round for each node that is due, `now` in monotonic seconds."""
         known = {str(node.address) for node in self.nodes.all()} | {node.address for node in self.nodes.awaited}
-        for address in (
-            self._due.keys() - known - self.nodes.given_up
-        ):  # removed from this home; a new node may get its name
+        known |= self.nodes.given_up
+        for address in self._due.keys() - known:  # removed from this home; a new node may get its name
             self.forget(address)
+        self._due.update(dict.fromkeys(self.nodes.given_up, now + ROUND_SECONDS))
         self._keep(self.nodes.draining)
         for node in self.nodes.all():
             address = str(node.address)
