@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import random
 import time
+from unittest.mock import AsyncMock
 
 import pytest
 from replay_world import World, changes, held_uploads, mounted, submitted, until
@@ -451,11 +452,11 @@ async def test_a_log_that_is_rotated_just_after_a_chunk_filled_has_its_end(
         assert world.read(b"log.1")[-3:] == b"abc"
 
 
-@pytest.mark.parametrize(("rest_seconds", "kept"), [(0, b"one"), (6, b"two")])
+@pytest.mark.parametrize(("rest_seconds", "fits", "kept"), [(0, True, b"one"), (6, True, b"two"), (6, False, b"one")])
 async def test_a_deferred_content_is_sent_before_a_rewrite_unless_that_goes_on_all_the_time(
-    world: World, monkeypatch: pytest.MonkeyPatch, rest_seconds: int, kept: bytes
+    world: World, monkeypatch: pytest.MonkeyPatch, rest_seconds: int, fits: bool, kept: bytes
 ) -> None:
-    monkeypatch.setattr(send_timing, "BURST_SECONDS", 0.0)
+    monkeypatch.setattr(send_timing, "BURST_SECONDS", 40.0)  # an edit wastes a minute
     async with mounted(world, may_defer=True) as mount:
         song = await mount.put(b"song", bytes(MIB))
         for tag in (b"one", b"two"):
@@ -464,5 +465,15 @@ async def test_a_deferred_content_is_sent_before_a_rewrite_unless_that_goes_on_a
             await mount.write(song, 0, tag)
             mount.closed(song)
         mount.clock.advance(rest_seconds)
-        await mount.replay.save_deferred(world.ino(song), is_rewritten=True)
+        await mount.replay.save_deferred(world.ino(song), AsyncMock(return_value=fits), is_rewritten=True)
         assert world.read(b"song")[:3] == kept
+
+
+def test_rewrites_cannot_fill_the_nodes_with_last_contents() -> None:
+    program = Program(8 * CHUNK)
+    for now in range(0, 3600, 6):
+        for chunk in range(8):
+            program.write(now, chunk * CHUNK, 4096)
+        if program.timing.is_due_before_loss(program.file, now + 5, is_rewritten=True):
+            program.send(now + 5)
+    assert 0 < program.stored_bytes <= 4 * send_timing.BURST_BYTES

@@ -373,7 +373,7 @@ class TreeChanges:
     async def _save_deferred(self, parent_ino: int, name: bytes) -> None:
         """Before a file loses its last name."""
         if self._write_back.deferred_count and (node := self._find(parent_ino, name)) and node.link_count == 1:
-            await self._write_back.save_deferred(node.ino)
+            await self._write_back.save_deferred(node.ino, self._rules.fits_quota)
 
     def _name_removed(self, node: Node, operation: feed_pb2.TreeOperation) -> None:
         """Tell write-back if a file has lost its last name; `node` is from before the removal."""

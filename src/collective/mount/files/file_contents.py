@@ -157,7 +157,7 @@ class FileContents:
         await self._check_size(node, size_bytes)
         async with self._keeping_lease(node):
             if not size_bytes:
-                await self.write_back.save_deferred(node.ino, is_rewritten=True)
+                await self.write_back.save_deferred(node.ino, self._rules.fits_quota, is_rewritten=True)
                 await self._wait_for_rewrite_space(node)
             await self._journal.wait_for_space(0)
         file = self._begin(node, empties=not size_bytes)

@@ -15,7 +15,7 @@ from __future__ import annotations
 
 import asyncio
 import math
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Awaitable, Callable, Iterator, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
@@ -39,7 +39,7 @@ from collective.mount.writeback.ordering import Keys, keys_of
 from collective.mount.writeback.path_scope import PathScope
 from collective.mount.writeback.recovery import is_empty, keeps_name, requeue_journal
 from collective.mount.writeback.send_queue import BACKLOG_OPERATIONS, HOLD_SECONDS, QueuedChange, StoreQueue
-from collective.mount.writeback.send_timing import LEFT_SECONDS, SendTiming
+from collective.mount.writeback.send_timing import SendTiming
 from collective.mount.writeback.unsent import UnsentChange
 from collective.mount.writeback.uploads import UploadPacer, Uploads
 from collective.wire import control_pb2, feed_pb2
@@ -56,6 +56,7 @@ STALL_SECONDS = 30.0  # without progress or failure; a slow disk answers the upl
 REMOVED_SECONDS, REMOVED_SMALL_SECONDS, SMALL_BYTES = 2.0, 20.0, MIB
 """How long a file's upload goes on after the file is replaced or removed. Without it others find the file empty under
 its first name, or miss a save by rename (cancellation). Shorter than a write waits for journal space."""
+SAVE_PAUSE_SECONDS = 60.0  # after a failed `save_deferred`: `rm -r` must not wait for a hung node at each file
 BUSY_SECONDS = 0.001  # between two checks whether a concurrent write has been sent too
 GATHERED_BYTES = 64 * MIB  # unsent bytes of one file that start a flush; more for a large file …
 GATHERED_MOST_BYTES = 512 * MIB  # … since each flush sends the list of all its chunks, but at most this
@@ -91,6 +92,7 @@ class WriteBack:
         self._queues: dict[bytes, StoreQueue] = {}
         self._closing: dict[int, None] = {}  # closed, and not released yet
         self._deferred: dict[int, int] = {}  # by ino: the last record of a content that was closed and not sent
+        self._saves_again_at = -math.inf
         self._removed: dict[DirtyFile, tuple[float, Callable[[DirtyFile], object]]] = {}  # deadline and how to drop
 
         # background work
@@ -353,12 +355,17 @@ class WriteBack:
         """How many closed files wait to be sent (send_timing); exact after a tick."""
         return len(self._deferred)
 
-    async def save_deferred(self, ino: int, *, is_rewritten: bool = False) -> None:
+    async def save_deferred(
+        self, ino: int, fits_quota: Callable[[bytes, int], Awaitable[bool]], *, is_rewritten: bool = False
+    ) -> None:
         """Before a file is removed or emptied: send the content that it was closed with, if that is deferred, so that
-        the trash or a version has it. Not of a file that `is_rewritten` all the time, nor where space is scarce."""
-        if (file := self._deferred_file(ino)) is None or self.dirty.need.is_scarce():
+        the trash or a version has it. Not where space is scarce, since the removal may be what frees some."""
+        if (file := self._deferred_file(ino)) is None or not await fits_quota(file.store_id, file.size_bytes):
             return
-        if is_rewritten and self._clock.monotonic() < file.touched + LEFT_SECONDS:
+        now = self._clock.monotonic()
+        if self._deferred_file(ino) is not file or self.dirty.need.is_scarce() or now < self._saves_again_at:
+            return
+        if not self._timing.is_due_before_loss(file, now, is_rewritten=is_rewritten):
             return
         del self._deferred[ino]
         self._flusher.ask(file, last=True)
@@ -366,6 +373,7 @@ class WriteBack:
             async with asyncio.timeout(CONTENT_SECONDS):
                 await self.flush(file.store_id, ino, patient=False)
         except (CollectiveError, TimeoutError) as error:
+            self._saves_again_at = self._clock.monotonic() + SAVE_PAUSE_SECONDS
             self._observer.warning("replay.version_not_kept", reason=str(error) or "it took too long")
 
     def _deferred_file(self, ino: int) -> DirtyFile | None:

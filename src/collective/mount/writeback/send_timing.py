@@ -93,6 +93,14 @@ class SendTiming:
         """As `is_due`, of a file whose writer will go on."""
         return now >= self._began.get(file.ino, -math.inf) + STEP_SECONDS and self.is_due(file, now)
 
+    def is_due_before_loss(self, file: DirtyFile, now: float, *, is_rewritten: bool) -> bool:
+        """Whether a deferred content is worth keeping when its closed file is removed or emptied. An unfinished
+        download is not. A file can be rewritten again and again, so that may overdraw its account by one burst only."""
+        account = self._account(file, now)
+        if _is_download(file, account, is_open=False):
+            return False
+        return not is_rewritten or now >= max(file.touched + LEFT_SECONDS, account.forgiven_at - 2 * BURST_SECONDS)
+
     def is_wasteful_download(self, file: DirtyFile, now: float) -> bool:
         """Whether an open file is a download that should stay in the journal as long as that has space."""
         is_wasteful = file.chunks.changed_bytes > WORTH_IN_PLACE * file.extents.size_bytes
