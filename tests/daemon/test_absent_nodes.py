@@ -91,7 +91,8 @@ async def test_a_node_that_was_given_up_is_known_until_it_returns_or_is_revoked(
             elif start == 3:
                 await parts.storage.withdrawal.withdraw(NODE)
             note_running(context.catalog.writer, 25 * 3600 if start == 1 else 0)
-            await maintenance._update_member_record()
+            if returns or start != 3:  # a revocation counts at once
+                await maintenance._update_member_record()
             known.append((parts.storage.withdrawal.is_node(NODE), NODE in context.nodes.given_up))
             await parts.close()
     assert known == [(True, False), (True, True), (True, True), (returns, False), (returns, False)]

@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import shlex
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, field
 from pathlib import Path
 
@@ -12,10 +13,12 @@ from cryptography import x509
 from collective.admission import open_home_keys
 from collective.catalog import Catalog
 from collective.catalog.queries.reader import Reader
+from collective.catalog.retention.running_time import absent_seconds
 from collective.core.address import FederatedAddress, parse_pattern
 from collective.core.errors import CollectiveError, Misconfigured
 from collective.core.mount_table import real_directory
 from collective.daemon.config import CoordinatorConfig, DataStoreConfig, config_warnings
+from collective.daemon.config_notify import MediaServerConfig
 from collective.daemon.coordinator.context import CoordinatorSettings, HomeContext
 from collective.daemon.coordinator.maintenance import datastores_to_make
 from collective.daemon.home import Home
@@ -35,6 +38,7 @@ class ConfigChanges:
     catalog: Catalog
     _written: tuple[int, int] | None = None
     _found: list[Finding] = field(default_factory=list)
+    _servers: Sequence[MediaServerConfig] = ()  # as a mount would read them now
 
     def findings(self) -> Iterator[Finding]:
         """What the owner should know."""
@@ -45,9 +49,11 @@ class ConfigChanges:
             written = (0, 0)
         if written != self._written:
             self._written, self._found = written, list(self._compare())
+            with suppress(Misconfigured):  # `_compare` reports it
+                self._servers = [server for server in self.home.media_servers() if server.mount]
         yield from self._found
-        if any(server.mount for server in self.config.notify):
-            yield from _notify_notes(self.config, self.home)
+        if self._servers:
+            yield from _notify_notes(self._servers, self.home)
         if self.home.identity.exists():
             try:
                 open_home_keys(self.home.identity)
@@ -80,7 +86,7 @@ class ConfigChanges:
     def _unknown_machines(self) -> Iterator[str]:
         """Names in `alerts.not_always_on` that match no member or node: a typo would cause an alert at night."""
         own = FederatedAddress("coord", self.catalog.own_domain)
-        known = set()
+        known = set(absent_seconds(self.catalog.writer))
         for member in self.catalog.reader.members():
             known |= {member.domain, *(node.address for node in (member.record.nodes if member.record else ()))}
         for name in self.config.alerts.not_always_on:
@@ -167,13 +173,13 @@ def _listening_warnings(context: HomeContext, settings: CoordinatorSettings) -> 
     ]
 
 
-def _notify_notes(config: CoordinatorConfig, home: Home) -> Iterator[Finding]:
+def _notify_notes(servers: Iterable[MediaServerConfig], home: Home) -> Iterator[Finding]:
     """Media servers that none of the running mounts notifies."""
     mounted = {Path(row["directory"]) for row in home.read_mounts(in_any_container=True)}
-    for server in config.notify if mounted else ():
+    for server in servers if mounted else ():
         named = Path(server.mount).absolute()
         is_inside = not mounted.isdisjoint(named.parents)  # resolving that would wait for a mount that hangs
-        if server.mount and (is_inside or real_directory(named) not in mounted):
+        if is_inside or real_directory(named) not in mounted:
             what = f"{server.type} is not notified of new files: nothing is mounted at {server.mount}"
             mend = f"correct its `mount` in `notify`; there are mounts at {', '.join(sorted(map(str, mounted)))}"
             yield Finding("note", what, mend, "notify-unmounted", server.type)

@@ -70,7 +70,7 @@ class NodeDrain:
         name = name.removesuffix(f"@{self.own_domain}")
         address = f"{name}@{self.own_domain}"
         known = {node.address for node in self.nodes.locations_to_read()}
-        if address not in known:
+        if address not in known and not (undo and address in self.nodes.given_up):
             raise NotFound(f"no storage node {name} has registered", "`collective node list` shows them")
         if undo:
             self._keep(self.nodes.draining.keys() - {address})

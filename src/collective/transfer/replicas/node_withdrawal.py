@@ -11,6 +11,7 @@ from collective.catalog import Catalog
 from collective.catalog.commit.outbox import queued_versions
 from collective.catalog.commit.queued_files import QueuedFiles
 from collective.catalog.holdings import all_lost_here, snapshot_versions, versions_stated_here
+from collective.catalog.retention.running_time import absent_seconds, note_absent_nodes
 from collective.catalog.retention.surplus_copies import Version
 from collective.chunks.index import ChunkIndex
 from collective.core.errors import CollectiveError, Refused, Unreachable
@@ -91,6 +92,8 @@ class NodeWithdrawal:
         await self.nodes.withdraw(address)
         self.drain.forget(address)
         self.losses.compare_soon()
+        if address in (absent := absent_seconds(self.catalog.writer)):  # else the next start takes it for given up
+            await self.catalog.change(note_absent_nodes, absent.keys() - {address})
 
     async def _chunks_elsewhere(self, address: str) -> ChunkIndex:
         """All that is on the other nodes. Raises: Unreachable (one of them is away), Refused."""
