@@ -456,7 +456,7 @@ async def test_a_log_that_is_rotated_just_after_a_chunk_filled_has_its_end(
 async def test_a_deferred_content_is_sent_before_a_rewrite_unless_that_goes_on_all_the_time(
     world: World, monkeypatch: pytest.MonkeyPatch, rest_seconds: int, fits: bool, kept: bytes
 ) -> None:
-    monkeypatch.setattr(send_timing, "BURST_SECONDS", 40.0)  # an edit wastes a minute
+    monkeypatch.setattr(send_timing, "BURST_SECONDS", 0.0)
     async with mounted(world, may_defer=True) as mount:
         song = await mount.put(b"song", bytes(MIB))
         for tag in (b"one", b"two"):
@@ -471,9 +471,11 @@ async def test_a_deferred_content_is_sent_before_a_rewrite_unless_that_goes_on_a
 
 def test_rewrites_cannot_fill_the_nodes_with_last_contents() -> None:
     program = Program(8 * CHUNK)
+    program.write(0, 0, 4096)
+    program.send(0)
     for now in range(0, 3600, 6):
         for chunk in range(8):
             program.write(now, chunk * CHUNK, 4096)
-        if program.timing.is_due_before_loss(program.file, now + 5, is_rewritten=True):
+        if program.timing.allow_before_loss(program.file, now + 5, is_rewritten=True):
             program.send(now + 5)
-    assert 0 < program.stored_bytes <= 4 * send_timing.BURST_BYTES
+    assert program.stored_bytes // CHUNK == 1 + 8, "the first is kept"

@@ -173,12 +173,12 @@ class StoreRules:
         quota.written_bytes += more_bytes
         return has_waited
 
-    async def fits_quota(self, store_id: bytes, size_bytes: int) -> bool:
-        """Whether so much more is known to fit."""
+    async def fits_quota(self, store_id: bytes, more_bytes: int) -> bool:
+        """Whether a content that grows a file by `more_bytes` fits."""
         if not self._has_quota(store := self._reader.store(store_id)):
             return True
         await self._renew(store)
-        return not self._left(store).refuses(size_bytes)
+        return not self._left(store).refuses(more_bytes)
 
     async def space(self, space: Space, writable: Sequence[DataStore]) -> Space:
         """What `df` shows: no more than the quotas leave, where every DataStore that can be written to has one."""

@@ -360,12 +360,14 @@ class WriteBack:
     ) -> None:
         """Before a file is removed or emptied: send the content that it was closed with, if that is deferred, so that
         the trash or a version has it. Not where space is scarce, since the removal may be what frees some."""
-        if (file := self._deferred_file(ino)) is None or not await fits_quota(file.store_id, file.size_bytes):
+        if (file := self._deferred_file(ino)) is None:
             return
+        fits = await fits_quota(file.store_id, max(0, file.grown_bytes)) and not self.dirty.need.is_scarce()
         now = self._clock.monotonic()
-        if self._deferred_file(ino) is not file or self.dirty.need.is_scarce() or now < self._saves_again_at:
+        if not fits or now < self._saves_again_at:
+            self._observer.warning("replay.version_not_kept", reason="an earlier one failed" if fits else "no space")
             return
-        if not self._timing.is_due_before_loss(file, now, is_rewritten=is_rewritten):
+        if not (self._deferred_file(ino) and self._timing.allow_before_loss(file, now, is_rewritten=is_rewritten)):
             return
         del self._deferred[ino]
         self._flusher.ask(file, last=True)

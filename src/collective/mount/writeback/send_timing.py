@@ -62,6 +62,7 @@ class _Account:
     credit_bytes: int = 0
     forgiven_at: float = -math.inf  # when all its waste is forgiven
     ends_at: float = math.inf
+    keeps_again_at: float = -math.inf  # a deferred content before a rewrite
     was_closed: bool = False
     is_complete: bool = False  # it stays so when others make it longer
 
@@ -93,13 +94,16 @@ class SendTiming:
         """As `is_due`, of a file whose writer will go on."""
         return now >= self._began.get(file.ino, -math.inf) + STEP_SECONDS and self.is_due(file, now)
 
-    def is_due_before_loss(self, file: DirtyFile, now: float, *, is_rewritten: bool) -> bool:
+    def allow_before_loss(self, file: DirtyFile, now: float, *, is_rewritten: bool) -> bool:
         """Whether a deferred content is worth keeping when its closed file is removed or emptied. An unfinished
-        download is not. A file can be rewritten again and again, so that may overdraw its account by one burst only."""
+        download is not. A file can be rewritten again and again, so each such content makes the next one wait."""
         account = self._account(file, now)
         if _is_download(file, account, is_open=False):
             return False
-        return not is_rewritten or now >= max(file.touched + LEFT_SECONDS, account.forgiven_at - 2 * BURST_SECONDS)
+        if is_rewritten and now < max(file.touched + LEFT_SECONDS, account.keeps_again_at):
+            return False
+        account.keeps_again_at = now + max(file.chunks.changed_bytes, LEAST_BYTES) / WASTE_BYTES_PER_SECOND
+        return True
 
     def is_wasteful_download(self, file: DirtyFile, now: float) -> bool:
         """Whether an open file is a download that should stay in the journal as long as that has space."""
