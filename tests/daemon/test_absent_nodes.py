@@ -19,7 +19,6 @@ from collective.daemon.founding import Reachability, found_home
 from collective.daemon.home import Home
 from collective.transfer.nodes.absent_nodes import nodes_on_record
 from collective.transfer.nodes.directory import NodeDirectory
-from collective.transfer.replicas.node_drain import UNDONE
 from collective.wire import control_pb2, lane_pb2
 
 NODE = "node-02@alice.media.collective"
@@ -66,13 +65,11 @@ async def test_a_running_node_is_given_up_while_its_disk_is_dead(tmp_path: Path)
             await register(context.nodes, works=works)
             note_running(context.catalog.writer, 16 * 3600)
             await maintenance._update_member_record()
-            await parts.storage.drain.tick(0.0)
             on_record.append(NODE in nodes_on_record(context.catalog.reader))
             problems.append(NODE in context.nodes.problems())
         assert on_record == [True, True, True, False, False, True]
         assert problems == [not one for one in on_record]
         context.nodes.on_possible_loss.assert_called_once()
-        assert list(home.draining()) == [UNDONE + NODE], "a round deletes its duplicates"
         await parts.close()
 
 

@@ -33,6 +33,7 @@ from collective.identity import PeerIdentity, TrustStore, load_certificate
 from collective.net.data.dial import Dialer
 from collective.net.endpoints import parse_endpoint
 from collective.net.paths.table import PathTable
+from collective.transfer.nodes.absent_nodes import long_absent_nodes, nodes_on_record
 from collective.transfer.nodes.chunk_guard import ChunkGuard
 from collective.transfer.nodes.directory import NodeDirectory
 from collective.transfer.nodes.head_backup import NodeHeads, compare_heads
@@ -202,6 +203,7 @@ def open_context(
     dial = Dialer(home_keys.coordinator, trust, paths, clock)
     nodes = NodeDirectory(dial, observer, clock.wall)
     nodes.awaited = catalog.reader.own_member_record().nodes
+    nodes.given_up = long_absent_nodes(catalog.writer) - nodes_on_record(catalog.reader)
     heads.attach(nodes, f"{EMBEDDED_NODE}@{own_domain}" if node_disk else "")
     peer_directory = PeerDirectory(
         catalog.reader,

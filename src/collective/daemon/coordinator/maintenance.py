@@ -31,7 +31,7 @@ from collective.daemon.coordinator.context import HomeContext
 from collective.daemon.home import Home
 from collective.health.expected_absence import parse_machine_names
 from collective.identity.renewal import can_renew
-from collective.transfer.nodes.absent_nodes import absent_nodes, nodes_on_record
+from collective.transfer.nodes.absent_nodes import absent_nodes, long_absent_nodes
 from collective.transfer.nodes.free_space import space_on_nodes
 from collective.transfer.nodes.head_backup import compare_heads
 from collective.transfer.nodes.ticket_sessions import NodePolicy
@@ -45,7 +45,6 @@ NOTIFY_SECONDS = 1.0  # how often waiters are notified while a backlog of entrie
 NO_SPACE_SECONDS = 60.0  # a node that is started anew is away for a moment
 SILENT_SECONDS = 5.0  # the member record marks a node at its second missed request, so a restart costs no entry
 LEAST_FREE_BYTES = 2 * MAX_ENCRYPTED_CHUNK_BYTES
-FORGET_NODES_SECONDS = 86400.0  # of running without a node that the member record names
 
 
 class Maintenance:
@@ -69,8 +68,6 @@ class Maintenance:
     async def begin(self) -> None:
         """Work that is done once, before the rounds. While feeds are unverified nothing can be written, but reading
         works."""
-        registered = {str(node.address) for node in self._nodes.all()}
-        self._nodes.given_up |= self._long_absent_nodes() - nodes_on_record(self._catalog.reader) - registered
         if is_only_moved(self._catalog.writer):  # commands are to work as soon as the coordinator is ready
             await self._guarded("epochs", self._catalog.change(open_epochs))
         await self._guarded("datastores", self._make_datastores())
@@ -201,17 +198,15 @@ class Maintenance:
         """
         if (absent := self._absent_nodes()) != absent_seconds(self._catalog.writer).keys():
             await self._guarded("nodes", self._catalog.change(note_absent_nodes, absent))  # its disk may be full
-        for address in self._long_absent_nodes() & self._absent_nodes():  # one may have returned meanwhile
+        for address in (
+            long_absent_nodes(self._catalog.writer) & self._absent_nodes()
+        ):  # one may have returned meanwhile
             self._nodes.give_up(address)
 
     def _absent_nodes(self) -> set[str]:
         own, nodes = self._context.own, self._nodes
         sleepers = parse_machine_names(self._context.config.alerts.not_always_on, own.address, own.federation_domain)
         return set(absent_nodes(self._catalog.reader, nodes.all())) - sleepers | nodes.given_up
-
-    def _long_absent_nodes(self) -> set[str]:
-        absent = absent_seconds(self._catalog.writer)
-        return {address for address, seconds in absent.items() if seconds >= FORGET_NODES_SECONDS}
 
     def _mark_silent(self, nodes: Sequence[feed_pb2.NodeCard], published: feed_pb2.Card) -> None:
         """Mark the nodes that serve no chunks. Only this tells other homes that the copies there cannot be read."""

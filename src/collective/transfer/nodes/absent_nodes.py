@@ -5,12 +5,15 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Iterable, Sequence
 
+from collective.catalog.feeds.writer import FeedWriter
 from collective.catalog.queries.reader import Reader
+from collective.catalog.retention.running_time import absent_seconds
 from collective.core.errors import Unreachable
 from collective.transfer.nodes.directory import NodeDirectory
 from collective.transfer.nodes.record import NodeRecord
 
 POLL_SECONDS = 0.2
+GIVE_UP_SECONDS = 86400.0  # of running without a status of a node that the member record names
 RESTART_SECONDS = 10.0  # a mount sends nothing else meanwhile, and must answer the recall of a lease within 15
 
 
@@ -37,6 +40,11 @@ def members_with_only_silent_nodes(reader: Reader) -> set[str]:
 def unregistered_nodes(reader: Reader, nodes: NodeDirectory) -> set[str]:
     """The addresses of nodes on the member record that have not registered since the coordinator started."""
     return nodes_on_record(reader) - {str(node.address) for node in nodes.all()}
+
+
+def long_absent_nodes(writer: FeedWriter) -> set[str]:
+    """The addresses of the nodes that were given up, or are due for that."""
+    return {address for address, seconds in absent_seconds(writer).items() if seconds >= GIVE_UP_SECONDS}
 
 
 def absent_nodes(reader: Reader, nodes: Iterable[NodeRecord]) -> list[str]:

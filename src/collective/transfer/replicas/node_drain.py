@@ -3,8 +3,7 @@
     copied by the node itself -> the other node checks them, a minute later -> deleted here
 
 In that minute a reader that asks one node after the other for a chunk finds it on one of them. After `--undo`, one more
-round deletes from the node what other nodes have received by then. So does one after the return of a node that was
-given up.
+round deletes from the node what other nodes have received by then.
 """
 
 from __future__ import annotations
@@ -103,7 +102,6 @@ class NodeDrain:
         known |= self.nodes.given_up
         for address in self._due.keys() - known:  # removed from this home; a new node may get its name
             self.forget(address)
-        self._due.update(dict.fromkeys(self.nodes.given_up, now + ROUND_SECONDS))
         self._keep(self.nodes.draining)
         for node in self.nodes.all():
             address = str(node.address)
@@ -191,6 +189,8 @@ class NodeDrain:
                     )
                 for id_ in copied:
                     del left[id_]
+            if any(other not in self.nodes.all() for other in staying):
+                raise Unreachable("another storage node was taken out meanwhile")
             if elsewhere := here - left.keys():
                 await self.nodes.client.delete_chunks(node, sorted(elsewhere))
         return left, staying
