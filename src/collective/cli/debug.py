@@ -54,7 +54,7 @@ def _lines(path: bytes, found: control_pb2.ShowChunksReply) -> Iterator[str]:
         yield from (line for domain, line in _node_lines(found) if domain == member.member)
     yield ""
     names = [node.address.split("@")[0] for node in found.nodes]
-    if not names:
+    if {node.address for node in found.nodes} <= {*found.silent_nodes}:
         yield "  No storage node of this home is connected, so it is not known which chunks it has."
         return
     yield f"  {'from byte':>15} {'size':>9}  {'chunk':<{ID_DIGITS}}  nodes of this home"
