@@ -12,7 +12,7 @@ from collective.cli.arguments import Pasted, check_number, current_folder, curre
 from collective.cli.calls import call
 from collective.cli.printing import json_option, note, print_result, say, say_lines, wants_json
 from collective.cli.times import shown_minute
-from collective.core.errors import Refused
+from collective.core.errors import Misconfigured, Refused
 from collective.core.printable import exact_text
 from collective.core.sizes import parse_duration
 from collective.identity import load_certificate, shown_fingerprint
@@ -75,10 +75,9 @@ def create(
     note(*reply.notes)
     if not request.grants:
         note("the new member may read nothing of yours yet; --datastores PATH:read would change that")
-    if not home.client_name and current_home().trusted_domains():
-        note(
-            "this home deals only with `federation.trusted_domains` of its configuration: the new member must be there"
-        )
+    with suppress(Misconfigured):  # the invite exists, so a broken configuration must not keep its code unprinted
+        if not home.client_name and current_home().trusted_domains():
+            note("this home refuses members that `federation.trusted_domains` does not list: add the new one there")
     if len(names) > 1:
         note("only the last --for counts: each name needs an invite of its own")
     writable = {grant.path for grant in request.grants if feed_pb2.WRITE in grant.rights}
