@@ -138,7 +138,7 @@ def put(
                 failed_sources.add(source, error)
         except Unreachable as error:
             if error.hint in ("", MAY_BE_DONE):
-                error.hint = "when `collective status` is well, type the same command again: it sends what is missing"
+                error.hint = "see `collective status`, then type the same command again: it sends only what is missing"
             raise
     if wants_json() and results:
         results[0].failures.errors += failed_sources.errors

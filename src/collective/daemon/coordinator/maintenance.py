@@ -191,22 +191,21 @@ class Maintenance:
         self._catalog.notifier.notify()
 
     async def _give_up_absent_nodes(self) -> None:
-        """Those that have given no status for a day of running, over all restarts, unless they may be off at times.
+        """Give up the nodes without a status for a day of running, over all restarts, unless they may be off at times.
 
         The others stay on the member record: a coordinator that was just started does not know them yet, and looks for
         the heads that they keep at the addresses on the record.
         """
         if (absent := self._absent_nodes()) != absent_seconds(self._catalog.writer).keys():
             await self._guarded("nodes", self._catalog.change(note_absent_nodes, absent))  # its disk may be full
-        for address in (
-            long_absent_nodes(self._catalog.writer) & self._absent_nodes()
-        ):  # one may have returned meanwhile
+        still_absent = self._absent_nodes()  # one may have returned during the write
+        for address in long_absent_nodes(self._catalog.writer) & still_absent:
             self._nodes.give_up(address)
 
     def _absent_nodes(self) -> set[str]:
         own, nodes = self._context.own, self._nodes
         sleepers = parse_machine_names(self._context.config.alerts.not_always_on, own.address, own.federation_domain)
-        return set(absent_nodes(self._catalog.reader, nodes.all())) - sleepers | nodes.given_up
+        return (set(absent_nodes(self._catalog.reader, nodes.all())) - sleepers) | nodes.given_up
 
     def _mark_silent(self, nodes: Sequence[feed_pb2.NodeCard], published: feed_pb2.Card) -> None:
         """Mark the nodes that serve no chunks. Only this tells other homes that the copies there cannot be read."""

@@ -62,7 +62,7 @@ class _Account:
     credit_bytes: int = 0
     forgiven_at: float = -math.inf  # when all its waste is forgiven
     ends_at: float = math.inf
-    keeps_again_at: float = -math.inf  # a deferred content before a rewrite
+    keeps_again_at: float = -math.inf  # from then on `allow_before_loss` allows one more before a rewrite
     was_closed: bool = False
     is_complete: bool = False  # it stays so when others make it longer
 
