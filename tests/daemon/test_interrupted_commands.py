@@ -11,6 +11,7 @@ from unittest.mock import AsyncMock, Mock
 import pytest
 from click.testing import CliRunner
 from google.protobuf.message import Message
+from support.clocks import ManualClock
 from support.nodes import CHUNK, SECRET, STORE_ID, STORE_KEY, Parts, RunningNode
 
 from collective.catalog.queries.space_used import QuotaLeft
@@ -53,7 +54,7 @@ async def test_a_mount_goes_on_when_its_ticket_is_voided(tmp_path: Path) -> None
     node = RunningNode(parts, "alice", tmp_path / "node")
     await node.start()
 
-    async def begin(store_id: bytes, size_bytes: int) -> control_pb2.BeginUploadReply:
+    async def begin(store_id: bytes, size_bytes: int, needed_bytes: int) -> control_pb2.BeginUploadReply:
         return voided_twice(node, size_bytes)
 
     async def read(offset: int, out: memoryview) -> None:
@@ -189,7 +190,7 @@ async def test_small_files_of_a_mount_never_exceed_their_ticket(
     node = RunningNode(parts, "alice", tmp_path / "node")
     await node.start()
 
-    async def begin(store_id: bytes, size_bytes: int) -> control_pb2.BeginUploadReply:
+    async def begin(store_id: bytes, size_bytes: int, needed_bytes: int) -> control_pb2.BeginUploadReply:
         reply = voided_twice(node, 0)
         reply.signed_ticket, _ = node.office.upload(node.domain, STORE_ID, encrypted_size(size_bytes))
         return reply
@@ -230,6 +231,40 @@ async def test_an_uploader_closes_while_its_uploads_fail(monkeypatch: pytest.Mon
     await began.wait()
     await uploader.close()
     assert [type(failure) for failure in await failures] == [Unreachable, Unreachable]
+
+
+async def test_a_film_that_did_not_fit_is_read_again_when_there_is_space_or_after_a_long_pause(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    clock, attempts, free_bytes = ManualClock(), [], 20 << 20  # the last pieces of several nodes
+
+    async def begin(store_id: bytes, size_bytes: int, needed_bytes: int) -> Mock:
+        if needed_bytes > free_bytes:
+            raise Full("said by the coordinator")
+        return Mock()
+
+    async def upload_content(*arguments: object, **options: object) -> None:
+        attempts.append(clock.monotonic())
+        clock.advance(100)
+        raise Full("said by the node")
+
+    monkeypatch.setattr(uploads, "upload_content", upload_content)
+    monkeypatch.setattr(uploads, "UploadPlan", Mock())
+    monkeypatch.setattr(uploads, "NodeClient", Mock(return_value=Mock(aclose=AsyncMock())))
+    uploader = Uploader(Mock(), begin, clock)
+
+    async def attempts_within(seconds: int) -> int:
+        attempts.clear()
+        for _ in range(seconds // 5):
+            with pytest.raises(Full, match="said by the node"):
+                await uploader.upload(PlainContent(STORE_ID, 50 << 30, AsyncMock(), [], None))
+            clock.advance(5)
+        return len(attempts)
+
+    assert await attempts_within(2500) == 1
+    assert await attempts_within(1000) == 1
+    free_bytes = 1 << 30
+    assert await attempts_within(5) == 1
 
 
 async def test_a_large_file_that_the_owners_quota_refuses_does_not_end_a_put() -> None:

@@ -20,7 +20,7 @@ from __future__ import annotations
 import asyncio
 import errno
 from collections.abc import Iterator, Mapping, Sequence
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 from functools import partial
 from typing import TypeVar
 
@@ -29,9 +29,8 @@ from google.protobuf.message import Message
 from collective.catalog import DataStore
 from collective.core.backoff import Backoff
 from collective.core.clock import Clock
-from collective.core.errors import CollectiveError, Full, MissingChunks, Refused, Unreachable
+from collective.core.errors import CollectiveError, MissingChunks, Refused, Unreachable
 from collective.core.full_seconds import IDLE_SECONDS, sleep_about, up_to
-from collective.core.layout import MAX_ENCRYPTED_CHUNK_BYTES
 from collective.core.observe import Observer
 from collective.core.sizes import MIB
 from collective.core.tasks import is_set_within
@@ -207,11 +206,6 @@ class CoordinatorClient:
     async def upload(self, content: PlainContent) -> EncryptedContent:
         try:
             return await self._uploader.upload(content)
-        except Full:
-            # The coordinator does not see a node's refusal: ask it for space for one chunk, so that it frees space.
-            with suppress(CollectiveError):
-                await self._begin_upload(content.store_id, content.size_bytes, MAX_ENCRYPTED_CHUNK_BYTES)
-            raise
         except CollectiveError:
             raise
         except Exception as error:
@@ -221,10 +215,7 @@ class CoordinatorClient:
     def _report_unexpected(self, doing: str, error: Exception) -> None:
         self._observer.error("mount.unexpected", doing=doing, kind=type(error).__name__, reason=str(error))
 
-    async def _begin_upload(
-        self, store_id: bytes, size_bytes: int, needed_bytes: int = 0
-    ) -> control_pb2.BeginUploadReply:
-        # the journal has accepted the content, so no space is demanded in advance: the nodes may have most of it
+    async def _begin_upload(self, store_id: bytes, size_bytes: int, needed_bytes: int) -> control_pb2.BeginUploadReply:
         request = control_pb2.BeginUploadRequest(store_id=store_id, size_bytes=size_bytes, needed_bytes=needed_bytes)
         return await self._ask(BEGIN_UPLOAD, request)
 

@@ -2,6 +2,9 @@
 
 The coordinator gives a plan (ticket, secrets, a node) for many uploads at once. It is used until its time or its bytes
 are nearly over, or an upload fails: otherwise each small file would cost a call and a TLS handshake.
+
+The retry of a content reads and encrypts all that fitted before. So after the nodes were full, a retry first asks for
+space, until 30 times the duration of the failed attempt has passed.
 """
 
 from __future__ import annotations
@@ -15,9 +18,10 @@ from functools import partial
 from weakref import WeakSet
 
 from collective.catalog.commit.adopted_queue import adopted_version
+from collective.core.bounded_map import BoundedMap
 from collective.core.clock import Clock
-from collective.core.errors import Refused
-from collective.core.layout import encrypted_size
+from collective.core.errors import CollectiveError, Full, Refused
+from collective.core.layout import MAX_ENCRYPTED_CHUNK_BYTES, encrypted_size
 from collective.core.sizes import MIB
 from collective.daemon.library_client import ReadSide
 from collective.mount.coordinator_interface import EncryptedContent, PlainContent
@@ -25,10 +29,12 @@ from collective.transfer.content.node_client import NodeClient, UploadPlan
 from collective.transfer.content.upload import TICKETS_TRIED, BaseVersion, upload_content, upload_whole
 from collective.wire import control_pb2, feed_pb2
 
-BeginUpload = Callable[[bytes, int], Awaitable[control_pb2.BeginUploadReply]]
-"""(store id, bytes) -> the coordinator's answer."""
+BeginUpload = Callable[[bytes, int, int], Awaitable[control_pb2.BeginUploadReply]]
+"""(store id, bytes of the ticket, bytes that must be free) -> the coordinator's answer."""
 PLAN_BYTES = 256 * MIB
 PLAN_SECONDS = 240.0  # a ticket holds for ten minutes; what begins under it must also end under it
+FULL_PAUSE_FACTOR = 30
+RETRY_FREE_BYTES = 128 * MIB  # more than the last pieces of a dozen full nodes
 
 
 @dataclass
@@ -53,16 +59,37 @@ class Uploader:
         self._plans: dict[bytes, _Plan] = {}
         self._gates: dict[bytes, asyncio.Lock] = {}
         self._clients = WeakSet[NodeClient]()  # also of replaced plans whose uploads go on
+        self._full: dict[tuple[bytes, int], tuple[float, Full]] = BoundedMap(1024)
+        """By store id and size of a content that did not fit: the end of its pause (monotonic), and the error."""
 
     def unconfirmed_seconds(self) -> float:
         return min((client.unconfirmed_seconds for client in self._clients), default=math.inf)
 
     async def upload(self, content: PlainContent) -> EncryptedContent:
         """See `mount.coordinator_interface.Committer.upload`."""
-        for _ in range(TICKETS_TRIED - 1):
-            with suppress(Refused):  # a program would take it for a lack of rights
-                return await self._upload(content)
-        return await self._upload(content)
+        key, began = (content.store_id, content.size_bytes), self._clock.monotonic()
+        if key in self._full:
+            until, error = self._full[key]
+            if began < until and not await self._has_space(content, min(content.size_bytes, RETRY_FREE_BYTES)):
+                raise error.bare()
+            self._full.pop(key, None)
+        try:
+            for _ in range(TICKETS_TRIED - 1):
+                with suppress(Refused):  # a program would take it for a lack of rights
+                    return await self._upload(content)
+            return await self._upload(content)
+        except Full as error:
+            self._full[key] = began + FULL_PAUSE_FACTOR * (self._clock.monotonic() - began), error.bare()
+            with suppress(CollectiveError):  # the coordinator does not see a node's refusal
+                await self._has_space(content, MAX_ENCRYPTED_CHUNK_BYTES)
+            raise
+
+    async def _has_space(self, content: PlainContent, size_bytes: int) -> bool:
+        """Ask the coordinator, which begins to free space if so much is lacking. Raises: Refused, Unreachable."""
+        with suppress(Full):
+            await self._begin(content.store_id, content.size_bytes, size_bytes)
+            return True
+        return False
 
     async def _upload(self, content: PlainContent) -> EncryptedContent:
         plan = await self._use_plan(content.store_id, content.size_bytes)
@@ -111,7 +138,8 @@ class Uploader:
 
     async def _ask(self, store_id: bytes, size_bytes: int) -> _Plan:
         limit = max(size_bytes, PLAN_BYTES)
-        reply = await self._begin(store_id, limit)
+        # the journal has accepted the content, so no space is demanded in advance: the nodes may have most of it
+        reply = await self._begin(store_id, limit, 0)
         plan = UploadPlan.of(reply)
         until = self._clock.monotonic() + PLAN_SECONDS
         self._clients.add(client := NodeClient(plan, self._side.dial))
