@@ -478,4 +478,4 @@ def test_rewrites_cannot_fill_the_nodes_with_last_contents() -> None:
             program.write(now, chunk * CHUNK, 4096)
         if program.timing.allow_before_loss(program.file, now + 5, is_rewritten=True):
             program.send(now + 5)
-    assert program.stored_bytes // CHUNK == 1 + 8, "the first is kept"
+    assert program.stored_bytes // CHUNK == 1 + 3 * 8, "of 600 rewrites: two bursts, and one more"

@@ -161,6 +161,29 @@ async def test_a_file_that_is_sent_while_a_write_waits_for_the_quota_keeps_its_e
 
 
 @pytest.mark.parametrize("mount", [control_pb2.DataStoreLimits(quota_bytes=100_000)], indirect=True)
+@pytest.mark.parametrize("name", [b"file", b"settings"])
+async def test_a_file_is_not_emptied_when_the_quota_would_refuse_its_new_content(
+    mount: Mount, name: bytes, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(store_rules, "WAIT_SECONDS", 0.0)
+    await write(mount, b"settings", b"small")
+    ino = await write(mount, b"file", b"1" * 70_000)
+    for byte in (b"2", b"3"):
+        await mount.settled()
+        opened = await mount.files.open(ino, os.O_WRONLY | os.O_TRUNC)
+        await mount.files.write(opened.handle, 0, byte * 70_000)
+        mount.files.release(opened.handle)
+    await mount.settled()
+    for quota in mount.writing._rules._quotas.values():
+        quota.valid_until = 0
+    before = mount.files.lookup(top(mount), name)
+    with pytest.raises(OSError, match="earlier versions take"):
+        await mount.files.open(before.ino, os.O_WRONLY | os.O_TRUNC)
+    assert mount.files.lookup(top(mount), name).size_bytes == before.size_bytes
+    await mount.files.unlink(top(mount), name)
+
+
+@pytest.mark.parametrize("mount", [control_pb2.DataStoreLimits(quota_bytes=100_000)], indirect=True)
 async def test_a_file_that_is_saved_anew_has_no_empty_version_and_needs_no_quota_twice(mount: Mount) -> None:
     ino = await write(mount, b"file", b"1" * 70_000)
     await mount.settled()

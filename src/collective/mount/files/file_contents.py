@@ -201,8 +201,10 @@ class FileContents:
         earlier version. So if the new one would not fit, the truncation must fail, while the file still has its
         content.
 
-        Raises: Full.
+        Raises: Full, OSError (EDQUOT).
         """
+        if node.store_id is not None and node.link_count:
+            await self._rules.check_quota(self._view.store(node.store_id), 0, self.write_back.drop_removed)
         dirty = self._dirty.get(node.ino)
         in_library = dirty.base_limit if dirty is not None else node.size_bytes
         if not node.link_count or in_library <= INLINE_LIMIT_BYTES:

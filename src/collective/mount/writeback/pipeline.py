@@ -362,7 +362,9 @@ class WriteBack:
         the trash or a version has it. Not where space is scarce, since the removal may be what frees some."""
         if (file := self._deferred_file(ino)) is None:
             return
-        fits = await fits_quota(file.store_id, max(0, file.grown_bytes)) and not self.dirty.need.is_scarce()
+        # the chunks that it replaces count as earlier contents, and must leave some quota for the rewrite
+        more_bytes = file.chunks.changed_bytes + 1 if is_rewritten else max(0, file.grown_bytes)
+        fits = await fits_quota(file.store_id, more_bytes) and not self.dirty.need.is_scarce()
         now = self._clock.monotonic()
         if not fits or now < self._saves_again_at:
             self._observer.warning("replay.version_not_kept", reason="an earlier one failed" if fits else "no space")

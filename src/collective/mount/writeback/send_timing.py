@@ -96,11 +96,13 @@ class SendTiming:
 
     def allow_before_loss(self, file: DirtyFile, now: float, *, is_rewritten: bool) -> bool:
         """Whether a deferred content is worth keeping when its closed file is removed or emptied. An unfinished
-        download is not. A file can be rewritten again and again, so each such content makes the next one wait."""
+        download is not. A file can be rewritten again and again: once it has wasted a second burst, each such content
+        makes the next one wait."""
         account = self._account(file, now)
         if _is_download(file, account, is_open=False):
             return False
-        if is_rewritten and now < max(file.touched + LEFT_SECONDS, account.keeps_again_at):
+        allowed_at = min(account.keeps_again_at, account.forgiven_at - 2 * BURST_SECONDS)
+        if is_rewritten and now < max(file.touched + LEFT_SECONDS, allowed_at):
             return False
         account.keeps_again_at = now + max(file.chunks.changed_bytes, LEAST_BYTES) / WASTE_BYTES_PER_SECOND
         return True
