@@ -198,7 +198,9 @@ def test_with_too_few_homes_the_remedy_is_another_one_or_fewer_copies(alice: Cat
     assert "only this home" in finding.mend
     assert "collective datastore set /media --replicas 1 " in finding.mend
     (finding,) = copy_findings(lacking, {}, 2, set())
-    assert "copies are being made" in finding.mend
+    assert "copies are being made;" in finding.mend
+    (finding,) = copy_findings(lacking, {}, 2, set(), bwlimit=512_000)
+    assert "at most 512 kB a second now (--bwlimit" in finding.mend
 
 
 @pytest.mark.parametrize("may_sleep", [True, False])

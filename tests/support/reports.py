@@ -25,6 +25,7 @@ def status_service(catalog: Catalog) -> StatusService:
         Any,
         SimpleNamespace(
             reasons={},
+            pacer=SimpleNamespace(bwlimit=int),
             failing=dict,
             draining={},
             losses=SimpleNamespace(unchecked=dict),

@@ -307,8 +307,9 @@ class StatusService:
         silent = set() if is_refused else {domain for domain, state in peers.items() if not state.connected}
         homes = len(self.catalog.reader.active_members())
         has_storage = not lacks_storage(self.catalog.reader, self.catalog.own_domain)
+        reasons, bwlimit = dict(self.copies.reasons), self.copies.pacer.bwlimit()
         for safety in own_stores:
-            yield from copy_findings(safety, dict(self.copies.reasons), homes, silent, has_storage=has_storage)
+            yield from copy_findings(safety, reasons, homes, silent, has_storage=has_storage, bwlimit=bwlimit)
             yield from backup_findings(safety, self.catalog.clock.wall())
         yield from lost_file_findings(self.catalog.writer, self.chunk_repair.reasons)
 

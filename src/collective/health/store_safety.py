@@ -20,7 +20,7 @@ from collective.catalog.snapshots.kept import hosted_copies
 from collective.catalog.state.members import RIGHTS_SEQ
 from collective.core.address import member_identity
 from collective.core.errors import CollectiveError
-from collective.core.sizes import format_count, format_span, parse_duration
+from collective.core.sizes import format_count, format_size, format_span, parse_duration
 from collective.health.finding import Finding
 from collective.health.history import HealthHistory
 from collective.health.key_safety import reported_lost
@@ -219,10 +219,17 @@ def as_said_of_member(refusal: str) -> str:
 
 
 def copy_findings(
-    safety: StoreSafety, reasons: Mapping[str, str], homes: int, silent_members: Set[str], *, has_storage: bool = True
+    safety: StoreSafety,
+    reasons: Mapping[str, str],
+    homes: int,
+    silent_members: Set[str],
+    *,
+    has_storage: bool = True,
+    bwlimit: int = 0,
 ) -> Iterable[Finding]:
     """Of an own DataStore. `reasons`: why copies could not be made, by member; `homes`: how many there are;
-    `silent_members`: who does not answer, and so may be gone for good; `has_storage`: this home."""
+    `silent_members`: who does not answer, and so may be gone for good; `has_storage`: this home; `bwlimit`: its
+    present limit for copies in bytes per second, 0 without one."""
     store, path = safety.store, safety.path
     too_few = "no copy" if store.replicas == 1 else f"fewer than {store.replicas} copies"
     if safety.below_target:
@@ -233,6 +240,9 @@ def copy_findings(
             mend = "no home that answers is known to hold them, so no copies can be made"
         if not mend and not has_storage:
             mend = "this home has no storage for a copy: if this stays, start its coordinator with --storage SIZE"
+        if not mend and bwlimit:
+            mend = f"copies are being made, at most {format_size(bwlimit)} a second now (--bwlimit, network.bwlimit)"
+            mend += "; raise that, or add a member with room if this stays"
         if lost := reasons.keys() & silent_members:
             mend += f"; if a home is gone for good: collective federation remove {min(lost)} at the home that admits"
             mend += " members, and others get its copies"
