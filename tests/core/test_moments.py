@@ -3,11 +3,15 @@
 from __future__ import annotations
 
 import datetime
+import re
+import time
+from collections.abc import Iterator
 
 import pytest
 
+from collective.cli.times import shown_moment
 from collective.core.errors import Refused
-from collective.core.moments import parse_past_moment
+from collective.core.moments import parse_past_moment, parse_since
 
 NOW = datetime.datetime(2026, 12, 19, 12, 0).astimezone()  # a Saturday
 
@@ -45,3 +49,35 @@ def test_a_zone_that_is_named_counts() -> None:
 def test_what_is_no_time_or_still_to_come_is_refused(text: str) -> None:
     with pytest.raises(Refused):
         parse_past_moment(text, NOW.timestamp())
+
+
+@pytest.fixture
+def berlin() -> Iterator[None]:
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setenv("TZ", "CET-1CEST,M3.5.0,M10.5.0/3")
+        time.tzset()
+        yield
+    time.tzset()
+
+
+FALL_BACK = datetime.datetime.fromisoformat("2026-10-25 01:00Z").timestamp()
+
+
+@pytest.mark.parametrize("text", ["2026-10-25 02:30", "02:30", "today 02:30"])
+def test_a_time_that_came_twice_needs_its_offset(berlin: None, text: str) -> None:
+    assert parse_past_moment(text, FALL_BACK + 60) == FALL_BACK - 1800, "the second is still to come"
+    with pytest.raises(Refused, match="twice") as refused:
+        parse_past_moment(text, FALL_BACK + 7200)
+    offered = re.findall('"(.*?)"', refused.value.hint)
+    assert [parse_past_moment(one, FALL_BACK + 7200) - FALL_BACK for one in offered] == [-1800, 1800]
+
+
+def test_a_time_that_is_shown_can_be_typed_back(berlin: None) -> None:
+    for seconds in range(int(FALL_BACK) - 7200, int(FALL_BACK) + 7200, 600):
+        assert parse_past_moment(shown_moment(seconds * 10**9), FALL_BACK + 86_400) == seconds
+    assert shown_moment(int(FALL_BACK + 3600) * 10**9) == "2026-10-25 03:00:00"
+
+
+def test_a_log_is_read_from_a_time_or_from_any_duration_ago() -> None:
+    assert parse_since("99999d", NOW.timestamp()) == 0
+    assert parse_since("11:00", NOW.timestamp()) == NOW.timestamp() - 3600

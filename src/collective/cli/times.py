@@ -8,7 +8,7 @@ import click
 
 from collective.cli.calls import by_path, list_datastores
 from collective.cli.printing import note
-from collective.core.moments import parse_past_moment
+from collective.core.moments import is_repeated, parse_past_moment
 from collective.core.sizes import format_count
 from collective.daemon.home_folder import HomeFolder
 from collective.daemon.runtime import SystemClock
@@ -48,8 +48,9 @@ def shown_duration(seconds: int) -> str:
 
 
 def shown_moment(nanoseconds: int) -> str:
-    """In this machine's time zone."""
-    return f"{datetime.datetime.fromtimestamp(nanoseconds / 1e9).astimezone():%Y-%m-%d %H:%M:%S}"
+    """In this machine's time zone; with its offset where the clocks showed that time twice."""
+    local = datetime.datetime.fromtimestamp(nanoseconds // 10**9)
+    return str(local.astimezone() if is_repeated(local) else local)
 
 
 def shown_minute(seconds: float) -> str:
