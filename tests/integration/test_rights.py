@@ -138,3 +138,22 @@ def test_a_new_datastore_has_no_rights_of_the_one_before_it(
     would, taken = alice.ok(*revocation, "--dry-run").out, alice.ok(*revocation).out
     assert would.replace("Would take back", "Taken back") == taken
     assert "Taken back in /photos/kids" in taken
+
+
+def test_the_trash_tells_a_deleted_datastore_from_its_successor(federation: Federation, tmp_path: Path) -> None:
+    alice = federation.found("alice")
+    alice.start()
+    (tmp_path / "file").write_bytes(os.urandom(10_000))
+    alice.ok("datastore", "create", "/media", "--replicas", "1")
+    alice.ok("datastore", "grant", "/media", "read", "*@media.collective")
+    alice.ok("put", tmp_path / "file", "/media/precious")
+    alice.ok("datastore", "delete", "-r", "/media")
+    assert "the newcomer too" not in alice.ok("federation", "invite", "create").err
+    alice.ok("datastore", "create", "/media", "--replicas", "1")
+    alice.ok("put", tmp_path / "file", "/media/junk")
+    alice.ok("rm", "/media/junk")
+    listed = alice.ok("trash", "list", "--json").json["removed"]
+    assert {one["path"]: one["datastore_deleted"] for one in listed} == {"/media/junk": False, "/media/precious": True}
+    unconfirmed = alice.run("trash", "empty", "/media")
+    assert unconfirmed.code
+    assert "1 file of the deleted DataStore /media" in unconfirmed.err

@@ -187,8 +187,10 @@ def test_changes_that_met_are_both_kept_and_named(pair: tuple[Home, Home], tmp_p
     status = alice.status()
     assert len(status["conflicts"]) >= 3
     assert any("conflict names" in finding["message"] for finding in status["findings"])
-    for row in status["conflicts"]:
+    for row in status["conflicts"][1:]:
         alice.run("rm", "-r", row["kept"])
+    wait_for(lambda: all(row["resolved"] for row in alice.status()["conflicts"][1:]), "the removals to resolve them")
+    alice.ok("datastore", "delete", "-r", "/media")
     wait_for(lambda: "conflict" not in alice.run("status").out, "the resolved conflicts to leave the status")
     assert [row["resolved"] for row in alice.status()["conflicts"]] == [True] * len(status["conflicts"])
 

@@ -190,7 +190,7 @@ class InviteCommands:
         """Grants to patterns that will count for the newcomer too, once for each DataStore that they cover."""
         newcomer = terms.for_domain or f"newcomer.{self.home.federation_domain}"
         coordinator = parse_address(f"coord@{newcomer}")
-        for store in self.catalog.reader.datastores():
+        for store in (one for one in self.catalog.reader.datastores() if not one.is_deleted):
             for grant in self.catalog.reader.grants(store.feed_id):
                 is_meant = parse_pattern(grant.subject).includes(coordinator, self.home.federation_domain)
                 if is_meant and "*" in grant.subject and not has_expired(grant, self.catalog.clock.wall()):

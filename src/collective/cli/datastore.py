@@ -218,7 +218,8 @@ def delete(path: str, recursive: bool, dry_run: bool, undo: bool) -> None:
             f"delete them too: collective datastore delete {quote(shown)} --recursive",
         )
     if info.limits.append_only and info.file_count:
-        raise Refused(f"{shown} is append-only: it can be deleted when its files can", "see: collective datastore show")
+        hint = f"see: collective datastore show {quote(shown)}"
+        raise Refused(f"{shown} is append-only: it can be deleted when its files can", hint)
     if dry_run:
         say(f"Would delete {shown} of {info.owner}: {_contents(info)}")
         for one in info.grants:

@@ -53,6 +53,7 @@ def list_(address: str) -> None:
         return
     for item in items:
         name = shown_name(item.path, owner) + ("/" if item.directory else "")
+        name += "  (of a deleted DataStore)" * item.datastore_deleted
         files = format_count(item.files, "file") if item.directory else ""
         say(f"{shown_moment(item.removed_nanoseconds)}  {format_size(item.size_bytes):>8}  {files:>12}  {name}")
     if not items:
@@ -129,10 +130,12 @@ def empty(address: str, versions: bool, dry_run: bool, yes: bool) -> None:
     path = own_path(home, address, "empty its trash")
     flush_mounts(home, path, "", awaits_uploads=False)
     request = control_pb2.EmptyTrashRequest(path=path, with_versions=versions, dry_run=True)
+    said: Sequence[str] = ()
     if not (dry_run or yes):
         emptied = call(home, request, control_pb2.EmptyTrashReply, LARGE_CHANGE_SECONDS, need_running=True)
         request.up_to.extend(emptied.up_to)
-        request.selection = emptied.selection
+        request.selection, said = emptied.selection, emptied.notes
+        note(*said)
         what = f"{format_count(emptied.contents, 'file')} ({format_size(emptied.size_bytes)})"
         question = f"Give up {what} for good{', also the earlier versions of files that still exist' * versions}?"
         if emptied.contents and not confirmed(question):
@@ -146,7 +149,7 @@ def empty(address: str, versions: bool, dry_run: bool, yes: bool) -> None:
             f"{done} {format_count(reply.contents, 'file')}: up to {format_size(reply.size_bytes)} come back at each"
             " home that holds them, within a day (`collective df`)"
         )
-    note(*reply.notes, *reply.waits_for)
+    note(*(line for line in reply.notes if line not in said), *reply.waits_for)
     if reply.waits_for and not dry_run:
         raise Refused("nothing could be deleted now", "the notes say what it waits for; try again then")
 
@@ -155,6 +158,7 @@ def _item_dict(item: control_pb2.RemovedItem) -> dict[str, object]:
     return {
         "path": exact_text(item.path),
         **fields_of(item, "directory", "removed_nanoseconds", "keep_seconds", "files", "size_bytes", "actor"),
+        "datastore_deleted": item.datastore_deleted,
     }
 
 

@@ -83,7 +83,8 @@ class ChangesReport:
         return rows
 
     def _conflict(self, conflict: ConflictReport) -> dict[str, Any]:
-        top = self.catalog.reader.store(conflict.store_id).path
+        store = self.catalog.reader.store(conflict.store_id)
+        top = store.path
         kept, find = top + b"/" + conflict.kept, partial(self.catalog.reader.tree.find, owner=self.catalog.own_domain)
         try:
             # a folder that is gone may only have been renamed
@@ -97,7 +98,7 @@ class ChangesReport:
             "kept": path_text(kept),
             "writer": conflict.writer,
             "reason": conflict.reason,
-            "resolved": is_resolved,
+            "resolved": is_resolved or store.is_deleted,
         }
 
     def findings(self, now: float) -> Iterable[Finding]:

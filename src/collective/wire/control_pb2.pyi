@@ -2495,6 +2495,7 @@ class RemovedItem(_message.Message):
     DIRECTORY_FIELD_NUMBER: _builtins.int
     KEEP_SECONDS_FIELD_NUMBER: _builtins.int
     ACTOR_FIELD_NUMBER: _builtins.int
+    DATASTORE_DELETED_FIELD_NUMBER: _builtins.int
     path: _builtins.bytes
     """in the joined tree"""
     removed_nanoseconds: _builtins.int
@@ -2507,6 +2508,8 @@ class RemovedItem(_message.Message):
     """how long the DataStore keeps it"""
     actor: _builtins.str
     """who wrote its content last"""
+    datastore_deleted: _builtins.bool
+    """another DataStore may have that path now"""
     def __init__(
         self,
         *,
@@ -2517,10 +2520,11 @@ class RemovedItem(_message.Message):
         directory: _builtins.bool = ...,
         keep_seconds: _builtins.int = ...,
         actor: _builtins.str = ...,
+        datastore_deleted: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["actor", b"actor", "directory", b"directory", "files", b"files", "keep_seconds", b"keep_seconds", "path", b"path", "removed_nanoseconds", b"removed_nanoseconds", "size_bytes", b"size_bytes"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["actor", b"actor", "datastore_deleted", b"datastore_deleted", "directory", b"directory", "files", b"files", "keep_seconds", b"keep_seconds", "path", b"path", "removed_nanoseconds", b"removed_nanoseconds", "size_bytes", b"size_bytes"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

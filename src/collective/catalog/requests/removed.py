@@ -109,6 +109,7 @@ def _removed_of(writer: FeedWriter, store: DataStore, shown: bytes, path: bytes)
             directory=directory,
             keep_seconds=store.limits.keep_seconds,
             actor=actor,
+            datastore_deleted=store.is_deleted,
         )
 
 

@@ -20,6 +20,7 @@ from collective.catalog.requests.removed import list_removed
 from collective.catalog.retention import release
 from collective.catalog.tree.operations import ROOT_NUMBER
 from collective.core.errors import Conflict, NotFound, Refused
+from collective.core.sizes import format_count
 from collective.net.methods import Caller
 from collective.transfer.api.control import owner_named
 from collective.transfer.api.listing import list_tree
@@ -89,6 +90,11 @@ class TrashService:
             given_up = await self._release(
                 store, inodes, last_seq, removed_only=not request.with_versions, dry_run=dry_run
             )
+            if given_up.contents and store.is_deleted and not store.is_hidden:
+                files, path = format_count(given_up.contents, "file"), path_text(store.path_before)
+                reply.notes.append(
+                    f"this includes {files} of the deleted DataStore {path}, which --undo then cannot bring back"
+                )
             reply.contents += given_up.contents
             reply.size_bytes += given_up.size_bytes
             reply.waits_for.extend(why for why in waits_for if why not in reply.waits_for)
