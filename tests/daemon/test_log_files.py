@@ -41,6 +41,22 @@ def test_a_process_is_logged_once_wherever_its_stderr_goes(tmp_path: Path) -> No
     assert [json.loads(line)["event"] for line in log.read_text().splitlines()] == ["node.started", "node.ended"]
 
 
+def test_a_log_that_somebody_removed_is_begun_again(tmp_path: Path) -> None:
+    observer = LogObserver(io.StringIO(), kept=tmp_path / "node.log")
+    (tmp_path / "node.log").unlink()
+    observer.info("node.started")
+    (line,) = shown(tmp_path, "--process", "node", "--process", "node")
+    assert "node.started" in line
+
+
+def test_since_says_when_it_leaves_events_out(tmp_path: Path) -> None:
+    observer = LogObserver(io.StringIO(), kept=tmp_path / "node.log")
+    for _ in range(3):
+        observer.info("node.started")
+    assert "-n 3 shows all" in shown(tmp_path, "--since", "yesterday", "-n", "2")[-1]
+    assert len(shown(tmp_path, "--since", "yesterday", "-n", "3")) == 3
+
+
 def test_a_terminal_gets_what_people_need(tmp_path: Path) -> None:
     """Warnings, in words that steer nothing; the home's log has the rest too."""
     seen, terminal = pty.openpty()

@@ -204,7 +204,7 @@ async def test_nothing_can_be_changed(mounted: Mounted, names: MemoryNames) -> N
         assert await away(film.read_bytes) == b"12345"
 
 
-async def test_an_unreadable_folder_is_not_an_empty_one(mounted: Mounted, names: MemoryNames) -> None:
+async def test_an_unreadable_folder_is_not_an_empty_one(mounted: Mounted, names: MemoryNames, observer: object) -> None:
     folder = names.make_directory(b"sealed")
     names.make_file(b"film", b"12345", folder)
     names.make_unreadable(folder)
@@ -212,6 +212,9 @@ async def test_an_unreadable_folder_is_not_an_empty_one(mounted: Mounted, names:
         assert await away(os.listdir, directory) == ["sealed"]
         assert await errno_of(os.listdir, directory / "sealed") == errno.EACCES
         assert await errno_of(os.stat, directory / "sealed" / "film") == errno.EACCES
+        assert await errno_of(os.stat, directory / "sealed" / "other") == errno.EACCES
+    told = observer.named("mount.call_refused")  # type: ignore[attr-defined]
+    assert [one["path"] for one in told if one["operation"] == "lookup"] == ["/sealed/film"]
 
 
 async def test_failing_bytes_are_an_error_and_the_mount_lives_on(

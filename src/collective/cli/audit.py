@@ -17,7 +17,8 @@ from collective.cli.arguments import current_folder
 from collective.cli.calls import own_domain
 from collective.cli.printing import json_option, note, print_result
 from collective.core.errors import Corrupt
-from collective.core.sizes import format_count, parse_duration
+from collective.core.moments import parse_since
+from collective.core.sizes import format_count
 from collective.daemon.audit_log import OLDER, RECENT, has_all_files, read_audit, verify_audit
 from collective.daemon.runtime import SystemClock
 
@@ -29,7 +30,7 @@ HIDDEN = ("time", "event", "by", "outcome", *LINKS)
 @click.command()
 @click.option("--member", default="", metavar="NAME", help="Only entries that name this member.")
 @click.option("--path", default="", metavar="PATH", help="Only entries about this path and what is below it.")
-@click.option("--since", default="", metavar="TIME", help="Only entries of the last 7d, 12h, …")
+@click.option("--since", default="", metavar="TIME", help='Only entries since then: 7d, 2026-12-01, "yesterday 18:00".')
 @click.option("--verify", is_flag=True, help="Check that each line of the log follows the one before.")
 @json_option
 def audit(member: str, path: str, since: str, verify: bool) -> None:
@@ -42,7 +43,7 @@ def audit(member: str, path: str, since: str, verify: bool) -> None:
     path = path and f"/{path.strip('/')}"
     if "@" in path:
         path = path.removesuffix(f"@{own_domain(home)}")  # as the log has own paths
-    earliest = SystemClock().wall() - parse_duration(since) if since else 0.0
+    earliest = parse_since(since, SystemClock().wall()) if since else 0.0
     found = []
     for line in chain(read_audit(home.path, OLDER), read_audit(home.path, RECENT)):
         try:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Iterable, Sequence
 from contextlib import suppress
 from shlex import quote
@@ -104,7 +105,8 @@ def create(
     print_code(reply, command, "join", **more)
     if not wants_json():
         say(f"It shows this root certificate when the connection is genuine: {root}")
-        say_lines(_qr_code(f"{command} {_with_places(reply)}"))
+        if "utf" in sys.stdout.encoding.lower():  # it is drawn with block characters
+            say_lines(_qr_code(f"{command} {_with_places(reply)}"))
 
 
 @invite.command("list")

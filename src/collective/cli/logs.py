@@ -8,10 +8,10 @@ import time
 import click
 
 from collective.cli.arguments import current_folder
-from collective.cli.printing import json_option, print_json, say, wants_json
+from collective.cli.printing import json_option, note, print_json, say, wants_json
 from collective.core.clock import CLOCK_STEP_SECONDS
 from collective.core.errors import Misconfigured
-from collective.core.sizes import parse_duration
+from collective.core.moments import parse_since
 from collective.daemon.log_files import LEVELS, PROCESSES, TIME_FORMAT, LogLine, LogTail
 from collective.daemon.runtime import SystemClock
 
@@ -24,7 +24,7 @@ COLOURS = {"error": "red", "warning": "yellow"}
     "--process", "processes", multiple=True, type=click.Choice(PROCESSES), help="Only this process. May be repeated."
 )
 @click.option("--level", type=click.Choice(LEVELS), default="info", show_default=True, help="The lowest level to show.")
-@click.option("--since", default="", metavar="DURATION", help="How far back to go, for example 2h.")
+@click.option("--since", default="", metavar="TIME", help='How far back to go: 2h, 2026-12-01, "yesterday 18:00".')
 @click.option(
     "-n",
     "--lines",
@@ -49,11 +49,8 @@ def logs(
     home = current_folder()
     if not home.path.is_dir():
         raise Misconfigured(f"there is no home at {home.path}", "name it with --home")
-    tails = [LogTail(home.path / f"{process}.log", process) for process in processes or PROCESSES]
-    earliest = ""
-    if since:
-        moment = SystemClock().wall() - parse_duration(since)
-        earliest = time.strftime(TIME_FORMAT, time.gmtime(max(0.0, moment)))
+    tails = [LogTail(home.path / f"{process}.log", process) for process in dict.fromkeys(processes or PROCESSES)]
+    earliest = since and time.strftime(TIME_FORMAT, time.gmtime(parse_since(since, SystemClock().wall())))
 
     def wanted(logged: LogLine) -> bool:
         return LEVELS.index(logged.level) >= LEVELS.index(level) and logged.time >= earliest
@@ -65,6 +62,8 @@ def logs(
     found.sort(key=lambda logged: (logged.time <= latest, logged.time))  # stable: lines of one second keep their order
     for logged in found[max(0, len(found) - lines) :]:
         _show(logged)
+    if since and len(found) > lines > 0:
+        note(f"these are the last {lines} of {len(found)} events since then; -n {len(found)} shows all")
     while follow:
         time.sleep(FOLLOW_SECONDS)
         for tail in tails:

@@ -147,7 +147,7 @@ class NetworkSection(Section):
     bwlimit: Annotated[str, "rate or timetable", parsed_by(_schedule)] = Field(
         default="",
         description="How fast copies may leave this home, all together, such as `2M` (bytes per second), `20Mbit/s` or"
-        " `08:00,512k 23:00,off`. Reading is not limited. `--bwlimit`",
+        " `08:00,512k 23:00,off`, in the coordinator's time zone. Reading is not limited. `--bwlimit`",
     )
     prefer_local: bool = Field(
         default=True,

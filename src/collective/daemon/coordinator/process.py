@@ -11,6 +11,7 @@ from collections.abc import Coroutine, Iterator, Mapping
 from contextlib import suppress
 from functools import partial
 
+from collective import __version__
 from collective.catalog import Catalog
 from collective.catalog.database.damage import begin_recheck, end_recheck, needs_recheck
 from collective.catalog.state.integrity import check_database
@@ -62,6 +63,8 @@ async def run_coordinator(home: Home, settings: CoordinatorSettings, clock: Cloc
         adjust_ballast(home.path / "ballast")
         home.come_back()
         home.note_config_file()
+        was_killed = os.path.lexists(home.socket)  # or the machine lost power
+        observer.info("coordinator.started", version=__version__, after_unclean_stop=was_killed)
         begin_recheck(home.database)
         context = open_context(home, clock, observer, settings)
         context.catalog.writer.member_responses.excused.update(settings.without)
@@ -110,6 +113,7 @@ async def run_coordinator(home: Home, settings: CoordinatorSettings, clock: Cloc
             await parts.close()
             with suppress(OSError):  # also on a read-only disk; the next start replaces it
                 home.socket.unlink()
+            observer.info("coordinator.stopped")
 
 
 async def _serve(

@@ -17,7 +17,7 @@ import os
 import stat
 from collections.abc import Callable, Coroutine, Sequence
 from contextlib import suppress
-from functools import cache, wraps
+from functools import cache, partial, wraps
 from math import inf
 from typing import Any, Concatenate, ParamSpec, TypeVar
 
@@ -39,6 +39,7 @@ from collective.mount.settings import MountSettings
 KERNEL_ROOT_INO = 1
 BLOCK_BYTES = 4096
 FILE_HANDLE_CALLS = ("read", "write", "flush", "fsync", "release")
+REFUSALS = (errno.EACCES, errno.EPERM, errno.EDQUOT, errno.ENOSPC, errno.EFBIG)
 LOG_AGAIN_SECONDS = 60.0
 MOST_LOGGED = 1000  # reasons that are remembered
 READ_BLOCK_BYTES = 1 << 20  # st_blksize: what `cp` and `cat` read at a time
@@ -127,7 +128,8 @@ class Operations(pyfuse3.Operations):
         return bool(self.deadlines.due or self.read_deadlines.due)
 
     def refusal(self, error: Exception, handler: Callable[..., object], asked: Sequence[Any]) -> pyfuse3.FUSEError:
-        """The answer for what a handler raised with these arguments. What is unexpected is EIO; each EIO is logged.
+        """The answer for what a handler raised with these arguments. What is unexpected is EIO. That and REFUSALS are
+        logged.
 
         The kernel may know an inode that another mount or home has replaced since. To ESTALE it answers by looking for
         the name again, once; ENOENT would tell a program that a file is gone which was there all the while.
@@ -136,25 +138,33 @@ class Operations(pyfuse3.Operations):
             is_gone = any(self._files.is_gone(self._ino(asked[place])) for place in _inode_places(handler))
             number = errno.ESTALE if is_gone else errno.ENOENT
         elif (number := _errno_of(error)) == errno.EIO:
-            self._log_failure(handler, asked, error)
+            self._log_failure(handler, asked, error, number)
             self._listings.drop_cached()  # a change may have been made all the same
             if isinstance(error, CollectiveError) and error.message.startswith(READ_ONLY):  # a disk of this home
                 number = errno.EROFS
+        elif number in REFUSALS:
+            self._log_failure(handler, asked, error, number)
         if number == errno.ESTALE and isinstance(asked[-1], pyfuse3.RequestContext):
             self._files.again.begin(asked[-1].pid)
         return pyfuse3.FUSEError(number)
 
-    def _log_failure(self, handler: Callable[..., object], asked: Sequence[Any], error: Exception) -> None:
-        """Say why a program gets "Input/output error"; the same reason once a minute, since programs try again."""
+    def _log_failure(self, handler: Callable[..., object], asked: Sequence[Any], error: Exception, number: int) -> None:
+        """Say why a program gets an errno; the same reason or refusal once a minute, since programs try again."""
         operation = handler.__name__
         reason = error.message if isinstance(error, CollectiveError) else str(error) or "it took too long"
         now = asyncio.get_running_loop().time()
-        if now - self._logged_at.get((operation, reason), -inf) < LOG_AGAIN_SECONDS:
+        key = operation, reason if number == errno.EIO else errno.errorcode[number]  # a refusal may name the file
+        if now - self._logged_at.get(key, -inf) < LOG_AGAIN_SECONDS:
             return
-        self._logged_at[operation, reason] = now
+        self._logged_at[key] = now
         kind, hint = type(error).__name__, error.hint if isinstance(error, CollectiveError) else ""
         path = path_text(self._path_asked(handler, asked))
-        self._observer.error("mount.call_failed", operation=operation, path=path, kind=kind, reason=reason, hint=hint)
+        log = (
+            partial(self._observer.error, "mount.call_failed")
+            if number == errno.EIO
+            else partial(self._observer.warning, "mount.call_refused")
+        )
+        log(operation=operation, path=path, kind=kind, reason=reason, hint=hint)
 
     def _path_asked(self, handler: Callable[..., object], asked: Sequence[Any]) -> bytes:
         """Of the file or folder in a request, from the mount's top; empty where that is not known."""
