@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import errno
+import os
 import shutil
 from pathlib import Path
 from unittest.mock import AsyncMock
@@ -138,3 +140,57 @@ async def test_the_sync_mark_of_deleted_segments_does_not_count(tmp_path: Path) 
     recovered(segment.parent)
     segment.write_bytes(head)
     assert recovered(segment.parent).damage is None
+
+
+def fail_reads(monkeypatch: pytest.MonkeyPatch, path: Path, start: int, end: int) -> None:
+    """As bad sectors do: a read that reaches them ends short, one that begins there fails. Copies are good."""
+    inode, pread = path.stat().st_ino, os.pread
+    os.link(path, path.parents[1] / "keeps-its-inode-number")
+
+    def read(descriptor: int, size_bytes: int, position: int) -> bytes:
+        if os.fstat(descriptor).st_ino != inode or position >= end:
+            return pread(descriptor, size_bytes, position)
+        if position >= start:
+            raise OSError(errno.EIO, "Input/output error")
+        return pread(descriptor, min(size_bytes, start - position), position)
+
+    def read_into(descriptor: int, views: list[memoryview], position: int) -> int:
+        data = read(descriptor, len(views[0]), position)
+        views[0][: len(data)] = data
+        return len(data)
+
+    monkeypatch.setattr(os, "pread", read)
+    monkeypatch.setattr(os, "preadv", read_into)
+
+
+@pytest.mark.parametrize("size_bytes", [100 * KIB, 300 * KIB])
+@pytest.mark.parametrize("settled", [False, True])
+async def test_a_bad_sector_costs_at_most_its_file(
+    tmp_path: Path, size_bytes: int, settled: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    segment = await killed_journal(tmp_path, size_bytes, settled=settled)
+    start = (segment.read_bytes().index(b"b" * 100) // 4096 + 2) * 4096
+    fail_reads(monkeypatch, segment, start, start + 4096)
+    found = recovered(segment.parent)
+    assert INO + 2 in [record.ino for record in found.records[-1:]]
+    if settled:
+        assert found.damage is None
+    else:
+        assert (found.damage.inos, found.damage.is_cut) == ({INO + 1}, False)
+    kept = [path.parent for path in segment.parent.rglob("*.unreadable")]
+    assert kept == ([] if settled else [found.damage.folder])
+
+
+@pytest.mark.parametrize("start", [0, 8192])
+async def test_a_disk_that_fails_as_a_whole_for_a_while_costs_nothing(
+    tmp_path: Path, start: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    segment = await killed_journal(tmp_path, 100 * KIB)
+    before, descriptors = sorted(segment.parent.iterdir()), len(os.listdir("/proc/self/fd"))
+    fail_reads(monkeypatch, segment, start, 1 << 30)
+    with pytest.raises(Unreachable, match="journal-1 cannot be read"):
+        recovered(segment.parent)
+    monkeypatch.undo()
+    assert (sorted(segment.parent.iterdir()), len(os.listdir("/proc/self/fd"))) == (before, descriptors)
+    found = recovered(segment.parent)
+    assert (found.damage, len(found.records)) == (None, 7)

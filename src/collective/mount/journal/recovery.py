@@ -3,11 +3,12 @@
 Segments are read in order. The first record that is not whole ends the prefix. Behind the sync mark that is a torn end:
 what follows was never acknowledged as durable, and is cut off silently. Before the mark it is damage, and the segments
 are kept for the user. Damaged data of a write costs only its file. Other damage ends the prefix too, since the later
-records may depend on the one that is lost.
+records may depend on the one that is lost. Bad sectors read as zeros (`bad_sectors`).
 """
 
 from __future__ import annotations
 
+import errno
 import os
 import shutil
 from collections.abc import Mapping, Sequence
@@ -15,11 +16,12 @@ from contextlib import ExitStack, closing, suppress
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 
-from collective.core.errors import Corrupt
+from collective.core.errors import Corrupt, Unreachable
 from collective.core.file_lookup import exists
 from collective.core.observe import Observer
 from collective.core.sizes import MIB
 from collective.core.whole_files import sync_folder
+from collective.mount.journal.bad_sectors import replace_unreadable, settle_originals
 from collective.mount.journal.records import (
     HEADER_BYTES,
     BaseRecord,
@@ -157,13 +159,41 @@ class _Scan:
 def recover(folder: Path, observer: Observer) -> Recovery:
     """Read a folder's segments and cut what does not count. Raises: Full, Unreachable."""
     try:
+        found = _recover(folder, observer)
+    except Unreachable as failure:
+        if not isinstance(failure.__cause__, OSError) or failure.__cause__.errno != errno.EIO:
+            raise
+        try:
+            for path, count in replace_unreadable(folder).items():
+                observer.error("journal.bad_sectors", segment=str(path), pages=count)
+        except OSError as error:
+            refusal = disk_failure(error, f"the mount's journal at {folder} cannot be read")
+            refusal.hint += f"; to go on without its unsent changes, move that folder out of {folder.parent}"
+            raise refusal from error
+        found = _recover(folder, observer)
+    settle_originals(folder, found.damage and found.damage.folder)
+    return found
+
+
+def _recover(folder: Path, observer: Observer) -> Recovery:
+    segments: list[Segment] = []
+    try:
+        return _read_and_cut(folder, segments, observer)
+    except BaseException:
+        for segment in segments:
+            segment.close()
+        raise
+
+
+def _read_and_cut(folder: Path, segments: list[Segment], observer: Observer) -> Recovery:
+    """`segments` gets those that are open."""
+    try:
         paths, has_sync_failed = list_segments(folder), exists(folder / SYNC_FAILED)
         if not paths:
             (folder / SYNC_MARK).unlink(missing_ok=True)  # the numbers begin anew
             return Recovery()
     except OSError as error:
         raise disk_failure(error, f"the journal at {folder} cannot be listed") from error
-    segments: list[Segment] = []
     synced, reason = read_sync_mark(folder), ""
     scan = _Scan(paths[0][0], synced)
     try:

@@ -103,13 +103,18 @@ class Segment:
         """One that another process left. Raises: Corrupt, Unreachable."""
         try:
             descriptor = os.open(path, access | os.O_CLOEXEC)
-            head = os.pread(descriptor, SEGMENT_HEAD_BYTES, 0)
         except OSError as error:
             raise disk_failure(error, f"{path} cannot be read") from error
-        if head not in (_SEGMENT_HEAD.pack(MAGIC, form, number) for form in READ_FORMS):
-            os.close(descriptor)
-            raise Corrupt(f"{path} is no segment of a journal that this version reads")
-        return cls(number, path, descriptor)
+        segment = cls(number, path, descriptor)
+        try:
+            if segment.read(0, SEGMENT_HEAD_BYTES) not in (
+                _SEGMENT_HEAD.pack(MAGIC, one, number) for one in READ_FORMS
+            ):
+                raise Corrupt(f"{path} is no segment of a journal that this version reads")
+        except CollectiveError:
+            segment.close()
+            raise
+        return segment
 
     def append(self, parts: Sequence[Buffer]) -> int:
         """Write the parts at the end, whole or not at all; how many bytes they have. Raises: Full, Unreachable."""
@@ -167,7 +172,7 @@ class Segment:
         """
         size = os.fstat(self.descriptor).st_size
         while self.end < size:
-            raw = os.pread(self.descriptor, HEADER_BYTES, self.end)
+            raw = self.read(self.end, min(HEADER_BYTES, size - self.end))
             header = unpack_header(raw)
             begin = self.end + HEADER_BYTES
             if header.kind == Kind.BLOB:
