@@ -11,14 +11,16 @@ import subprocess
 import sys
 from collections.abc import Callable, Iterator
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 from support import fork_server
 from support.poor_machine import unavailable
+from support.unreadable import unreadable
 
 from collective.chunks import ChunkStore, EncryptedChunk
 from collective.chunks.disk import Disk
-from collective.core.errors import Full, Misconfigured
+from collective.core.errors import Corrupt, Full, Misconfigured
 
 MakeChunk = Callable[[int, int], EncryptedChunk]
 WRITER = Path(__file__).with_name("write_chunks.py")
@@ -258,3 +260,48 @@ async def test_a_disk_that_became_read_only_offers_no_room_and_is_still_read(
         store.look()
         store.check(chunk.id)
     assert store.status().free_bytes
+
+
+async def test_a_broken_chunk_that_cannot_be_moved_is_absent_also_after_a_restart(
+    tmp_path: Path, make_chunk: MakeChunk, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    chunk, store = make_chunk(1, 100_000), ChunkStore.open(tmp_path, capacity_bytes=1 << 30)
+    await store.put(chunk.id, chunk.encrypted)
+    (path,) = tmp_path.glob("chunks/*/*")
+    whole = path.read_bytes()
+    path.write_bytes(bytes(100) + whole[100:])
+    monkeypatch.setattr(Path, "rename", Mock(side_effect=OSError(errno.EUCLEAN, "Structure needs cleaning")))
+    with pytest.raises(Corrupt):
+        store.check(chunk.id)
+    store.look()
+    assert "cannot be set aside" in store.status().last_disk_error
+    for _ in range(2):
+        store.look()
+        assert (store.has(chunk.id), store.missing(b"", 9), store.status().chunk_count) == (False, [chunk.id], 1)
+        await store.close()
+        store = ChunkStore.open(tmp_path, capacity_bytes=1 << 30)
+    path.write_bytes(whole)
+    store.look()
+    assert store.has(chunk.id)
+    await store.close()
+
+
+@pytest.mark.parametrize("number", [errno.EIO, errno.EUCLEAN])
+async def test_a_damaged_folder_costs_only_its_chunks(tmp_path: Path, make_chunk: MakeChunk, number: int) -> None:
+    lost, good = make_chunk(1, 1000), make_chunk(2, 1000)
+    assert lost.id[0] != good.id[0]
+    store = ChunkStore.open(tmp_path, capacity_bytes=1 << 30)
+    await store.put_many([(one.id, one.encrypted) for one in (lost, good)])
+    await store.close()
+    folder = tmp_path / f"chunks/{lost.id[0]:02x}"
+    with unreadable(folder, number, has_status=True):
+        store = ChunkStore.open(tmp_path, capacity_bytes=1 << 30)
+        assert (store.has(lost.id), store.has(good.id)) == (False, True)
+        store.delete([good.id])
+        status = store.status()
+    assert f"{folder} cannot be listed" in status.last_disk_error
+    assert (status.disk_errors, status.chunk_count) == (1, 1), "it is not empty"
+    store.look()
+    assert store.has(lost.id)
+    assert not store.status().disk_errors
+    await store.close()

@@ -39,7 +39,7 @@ from collective.chunks.file_systems import file_system_id, fstab_mount_points, m
 from collective.chunks.group_commit import GroupCommitter, WrittenFile
 from collective.chunks.heads import FeedHeads
 from collective.chunks.quarantine import Quarantine
-from collective.core.disk_errors import disk_error
+from collective.core.disk_errors import DAMAGE_ERRNOS, disk_error
 from collective.core.errors import CollectiveError, Misconfigured
 from collective.core.file_locks import is_locked, try_lock
 from collective.core.file_lookup import exists
@@ -174,6 +174,10 @@ class Disk:
             (self.directory / MARKER).stat()  # nothing is written under a disk that was unmounted
             self._make_folders()
             return math.nan
+        except OSError as error:
+            if error.errno not in DAMAGE_ERRNOS:
+                raise
+            return 0.0  # `load` reports it
 
     def _disks_changed(self) -> bool:
         """Whether a pool's disks changed; its size shows that if its branches are hidden. Also creates the folders on a
@@ -457,11 +461,21 @@ def _make_on_all_branches(folder: Path) -> None:
 
 
 def _make_subfolders(place: Path) -> None:
-    missing = [place / name for name in _SUBFOLDERS if not (place / name).is_dir()]
+    missing = [place / name for name in _SUBFOLDERS if not _may_be_folder(place / name)]
     for folder in missing:
         folder.mkdir(mode=0o700, exist_ok=True)
     for parent in {folder.parent for folder in missing}:
         sync_folder(parent)
+
+
+def _may_be_folder(path: Path) -> bool:
+    """True also for a damaged inode, which cannot be replaced. Raises: OSError."""
+    try:
+        return path.is_dir()
+    except OSError as error:
+        if error.errno not in DAMAGE_ERRNOS:
+            raise
+        return True
 
 
 def is_served(directory: Path) -> bool:

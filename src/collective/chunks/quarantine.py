@@ -25,7 +25,7 @@ from collective.chunks.chunk_file import (
 from collective.chunks.encryption import hash_segments, range_of
 from collective.core.backoff import Backoff
 from collective.core.bounded_map import BoundedMap
-from collective.core.disk_errors import disk_error
+from collective.core.disk_errors import DAMAGE_ERRNOS, disk_error
 from collective.core.errors import CollectiveError, NotFound
 from collective.core.file_lookup import exists
 from collective.core.layout import CHUNK_ID_BYTES, ENCRYPTED_SEGMENT_BYTES, MAX_ENCRYPTED_CHUNK_BYTES
@@ -33,7 +33,11 @@ from collective.core.pools import paths_on_branches
 
 REASONS = "reasons.jsonl"
 RETRY_SECONDS = 2.0  # a node that stops waits for the retry
-BAD_SEGMENT_SECONDS = 600.0  # until it is read again: repairs ask each minute, and a bad sector stalls the disk
+BAD_SEGMENT_SECONDS = (
+    30.0,
+    600.0,
+)  # the first and longest pause: a cable may have been loose, a bad sector stalls the disk
+IMMOVABLE = "it cannot be moved"  # added to the reason of a broken chunk that stays in place
 BAD_SEGMENTS_KEPT = 4096  # under a megabyte
 _CHUNK_NAME = re.compile("[0-9a-f]{64}-")  # indexers and file managers leave other names in the folder
 
@@ -50,16 +54,23 @@ class Quarantine:
         self._unreadable: dict[bytes, int] = {}  # id -> encrypted size, in the order in which they are tried again
         self._unreadable_changes = 0  # each change ends the back-off
         self._were_unreadable: set[bytes] = set()  # before the disk was opened
+        self._were_immovable: set[bytes] = set()  # also since then
         self._denial: CollectiveError | None = None
         self._retry = Backoff(10.0, 3600.0)  # a bad sector stalls the disk for seconds
-        self._bad_until = BoundedMap[tuple[Path, int], float](BAD_SEGMENTS_KEPT)  # by file and segment, monotonic
+        self._bad_segments = BoundedMap[tuple[Path, int], Backoff](BAD_SEGMENTS_KEPT)  # by file and segment
 
     def load(self) -> None:
         """Read from the log which chunks were unreadable. Raises: OSError."""
-        self._were_unreadable = self.ids(UNREADABLE)
+        self._were_unreadable, self._were_immovable = self.ids(UNREADABLE), self.ids(IMMOVABLE)
 
     def admits(self, id_: bytes, size_bytes: int) -> bool:
-        """Whether a listed file may enter the index. One that has been unreadable must open, or is retried later."""
+        """Whether a listed file may enter the index. One that has been unreadable must open, and a broken one that
+        stayed in place must pass its check; else it is retried later."""
+        if id_ in self._were_immovable:
+            if id_ in self._unreadable or not _is_whole(chunk_path(self._directory, id_, size_bytes), id_, size_bytes):
+                self._unreadable[id_] = size_bytes
+                return False
+            self._were_immovable.discard(id_)
         if id_ in self._were_unreadable or id_ in self._unreadable:
             try:
                 OpenFile(chunk_path(self._directory, id_, size_bytes), size_bytes).close()
@@ -71,7 +82,8 @@ class Quarantine:
         return True
 
     def take_denials(self) -> list[CollectiveError]:
-        """The error, once, if `admits` has met chunks of another user: they are intact, and must not pass for lost."""
+        """The error, once, if a broken chunk stayed in place; or if `admits` has met chunks of another user, which are
+        intact, and must not pass for lost."""
         denial, self._denial = self._denial, None
         return [denial] if denial else []
 
@@ -104,9 +116,9 @@ class Quarantine:
                 break
 
     def add(self, id_: bytes, size_bytes: int, reason: str, *, is_pool: bool) -> None:
-        """Move a chunk file to the quarantine, and log the reason if there is space. An UNREADABLE one stays in
-        place for a retry; the sync of its reason shows that the disk as a whole works. A retry also takes back a whole
-        copy on another branch of a pool, and a file that was gone only while it moved there.
+        """Move a chunk file to the quarantine, and log the reason if there is space. An UNREADABLE or IMMOVABLE one
+        stays in place for a retry; the sync of its reason shows that the disk as a whole works. A retry also takes back
+        a whole copy on another branch of a pool, and a file that was gone only while it moved there.
 
         Raises: OSError; the chunk is where it was, or only its reason could not be written.
         """
@@ -122,8 +134,10 @@ class Quarantine:
                 for copy in copies:
                     if len(copies) > 1 and _is_whole(str(copy), id_, size_bytes):
                         may_be_whole = True
-                    else:
-                        _move_to_quarantine(copy, kept.name)
+                    elif damage := _move_to_quarantine(copy, kept.name):
+                        self._denial = damage
+                        may_be_whole, reason = True, f"{reason}; {IMMOVABLE}"
+                        self._were_immovable.add(id_)
         self._files.forget(id_)
         self._added += 1
         line = json.dumps({"chunk": kept.name, "reason": reason}).encode() + b"\n"
@@ -142,11 +156,13 @@ class Quarantine:
         """A segment from any file of this chunk that has it intact: in the quarantine, or set aside in place."""
         for folder in (self._folder, self._directory / f"chunks/{id_[0]:02x}"):
             for path in folder.glob(f"{id_.hex()}-*"):
-                if self._bad_until.get((path, segment), 0.0) <= time.monotonic():
+                pause = self._bad_segments.get((path, segment)) or Backoff(*BAD_SEGMENT_SECONDS)
+                if pause.is_over(time.monotonic()):
                     try:
                         return _intact_segment(path, id_, segment)
                     except BrokenFileError:
-                        self._bad_until[path, segment] = time.monotonic() + BAD_SEGMENT_SECONDS
+                        pause.begin(time.monotonic())
+                        self._bad_segments[path, segment] = pause
                     except (OSError, NotFound, ValueError):  # also a name without a size
                         continue
         return None
@@ -198,13 +214,17 @@ def _is_whole(path: str, id_: bytes, size_bytes: int) -> bool:
     return False
 
 
-def _move_to_quarantine(path: Path, name: str) -> None:
-    """A file that a pool does not let leave its folder gets another ending. Raises: OSError."""
+def _move_to_quarantine(path: Path, name: str) -> CollectiveError | None:
+    """Returns the error if damage of the disk prevents it. A file that a pool does not let leave its folder gets
+    another ending. Raises: OSError."""
     quarantine = path.parents[2] / "quarantine"
     quarantine.mkdir(mode=0o700, exist_ok=True)
     try:
         path.rename(quarantine / name)
     except OSError as error:
+        if error.errno in DAMAGE_ERRNOS:
+            return disk_error(error, "a broken chunk cannot be set aside")
         if error.errno != errno.EXDEV:
             raise
         path.rename(path.with_name(f"{name}.broken"))
+    return None

@@ -11,6 +11,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import threading
+import time
 from collections.abc import Iterable, Iterator, Sequence
 from concurrent.futures import Future
 from functools import partial
@@ -34,7 +35,8 @@ from collective.chunks.disk import Disk
 from collective.chunks.disk_watch import DiskWatch
 from collective.chunks.encryption import chunk_id, hash_segments, range_of
 from collective.chunks.index import CHUNK_ROW, ChunkIndex
-from collective.core.disk_errors import Shortage, disk_error, is_shortage, lacks_inodes
+from collective.core.backoff import Backoff
+from collective.core.disk_errors import DAMAGE_ERRNOS, Shortage, disk_error, is_shortage, lacks_inodes
 from collective.core.disk_threads import started_pool
 from collective.core.errors import CollectiveError, Corrupt, Full, Misconfigured, NotFound, Unreachable
 from collective.core.layout import CHUNK_ID_BYTES, MAX_ENCRYPTED_CHUNK_BYTES
@@ -45,6 +47,7 @@ from collective.wire import lane_pb2
 WRITERS = 4  # threads that hash and write; more than the cores only wait
 CHECKS_AT_ONCE = 8  # of small chunks in a bucket, where each waits for a round trip
 SMALL_CHUNK_BYTES = MAX_ENCRYPTED_CHUNK_BYTES // CHECKS_AT_ONCE  # together they take the memory of one large chunk
+MOST_UNLISTED = 16  # of the 256 folders; with more, the whole disk fails
 LISTED_PER_LOOK = 10_000  # names in folders that lost nothing: the node's own writes change folders too
 
 _Outcome = Future[CollectiveError | None]  # the end of a write or a removal, and why a write failed
@@ -70,10 +73,17 @@ class ChunkStore:
         self._writers = started_pool(WRITERS, "chunk-writer")
         self._brief_wait = BriefWait()
         self._closed = False
-        for folder in range(FOLDERS):
-            self._index.load(folder, backend.load(folder))
         self._disk_errors = 0
         self._last_disk_error: CollectiveError | None = None
+        self._unlisted: dict[int, CollectiveError] = {}  # damaged folders, whose chunks count as absent
+        self._unlisted_retry = Backoff(10.0, 3600.0)  # a bad sector stalls the disk for seconds
+        for folder in range(FOLDERS):
+            try:
+                self._index.load(folder, backend.load(folder))
+            except OSError as error:
+                if error.errno not in DAMAGE_ERRNOS or len(self._unlisted) >= MOST_UNLISTED:
+                    raise
+                self._unlisted[folder] = disk_error(error, f"{backend.directory}/chunks/{folder:02x} cannot be listed")
         # Sorted, since each status lists them in pages. Only those that a listing did not find have a size.
         self._missing = ChunkIndex()
         for id_ in backend.set_aside_ids():
@@ -394,6 +404,7 @@ class ChunkStore:
         try:
             self.backend.ensure_ours()
             self._list_again()
+            self._retry_unlisted()
             errors = self.backend.look(self._found, self.quarantine)
         except Unreachable as error:  # what is here may be readable all the same
             errors = [error]
@@ -413,6 +424,13 @@ class ChunkStore:
             if self.backend.is_local and unchanged >= LISTED_PER_LOOK:
                 return
 
+    def _retry_unlisted(self) -> None:
+        if self._unlisted and self._unlisted_retry.is_over(now := time.monotonic()):
+            self._unlisted_retry.begin(now)
+            for folder in [*self._unlisted]:
+                with contextlib.suppress(OSError):
+                    self._list_folder(folder)
+
     def _list_folder(self, folder: int) -> int:
         """Reconcile the index with one folder, without blocking reads or writes. Returns its number of chunks if
         nothing changed, else 0. Raises: OSError, Misconfigured."""
@@ -428,7 +446,8 @@ class ChunkStore:
                 for id_, size_bytes in gone:
                     self._index.remove(id_)
                     self._missing.add(id_, size_bytes)
-                back = [one for one in there - known if not self.backend.is_local or self._missing.size_of(one[0])]
+                takes_all = self._unlisted.pop(folder, None) or not self.backend.is_local
+                back = [one for one in there - known if takes_all or self._missing.size_of(one[0])]
                 for id_, size_bytes in back:
                     if id_ not in touched:
                         self._found(id_, size_bytes)
@@ -515,18 +534,18 @@ class ChunkStore:
         quarantined_count, file_system = self.backend.set_aside_count(), self.backend.file_system
         no_inodes = not free_on_disk and lacks_inodes(self.backend.directory)
         with self._lock:
-            trouble = self._last_disk_error or refusal
+            trouble = self._last_disk_error or refusal or next(iter(self._unlisted.values()), None)
             used, disk_free = self._index.total_bytes, max(0, free_on_disk - self._reserve_bytes)
             return lane_pb2.NodeStatusReply(
                 capacity_bytes=min(self._capacity_bytes, used + disk_free),
                 used_bytes=used,
                 free_bytes=self._free_bytes(free_on_disk),
                 # 0 tells the owner that the disk may be wiped, and an unreadable chunk may be the only copy
-                chunk_count=len(self._index) or self.backend.unreadable_count(),
+                chunk_count=len(self._index) or self.backend.unreadable_count() + len(self._unlisted),
                 quarantined_count=quarantined_count,
                 reserve_bytes=self._reserve_bytes,
                 disk_room_bytes=disk_free,
-                disk_errors=self._disk_errors,
+                disk_errors=self._disk_errors + len(self._unlisted),
                 last_disk_error=trouble.message if trouble else "",
                 last_disk_hint=trouble.hint if trouble else self.backend.space_hint,
                 store_fault=store_fault(trouble),

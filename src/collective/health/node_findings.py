@@ -15,6 +15,7 @@ from collective.core.errors import CollectiveError, Full, Unreachable
 from collective.core.sizes import format_count, format_size, format_skew
 from collective.health.event_loop_lag import hold_findings
 from collective.health.finding import NAMED_AT_MOST, Finding
+from collective.health.lost_files import SAVE_REMAINS
 from collective.transfer.nodes.record import NodeRecord
 from collective.wire import lane_pb2
 
@@ -188,6 +189,8 @@ def drain_notes(nodes: Sequence[NodeRecord], draining: Container[str], embedded:
         else:
             short = node.address.local_part
             mend = REMOVE_EMBEDDED if name == embedded else f"collective node remove {short}"
+            if node.status.quarantined_count:
+                mend = f"if files cannot be read whole, it may have their remains: {SAVE_REMAINS}; after that: {mend}"
             mend += f"; to use it again: collective node drain {short} --undo"
             yield Finding("note", f"{name} is empty", mend, "node-draining", name)
 

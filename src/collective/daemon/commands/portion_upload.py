@@ -11,6 +11,7 @@ from pathlib import Path
 
 from collective.catalog import Reader
 from collective.chunks import newest_format_in
+from collective.core.disk_errors import DAMAGE_ERRNOS, disk_error
 from collective.core.errors import CollectiveError, Full, Misconfigured, Refused, Unreachable
 from collective.core.layout import INLINE_LIMIT_BYTES
 from collective.core.timestamps import storable_ns
@@ -168,4 +169,6 @@ def _reading(file: Path) -> Iterator[None]:
     try:
         yield
     except* OSError as errors:
-        raise Misconfigured(f"cannot read {file}: {first_error(errors)}") from errors
+        error = first_error(errors)
+        hint = disk_error(error, "").hint if isinstance(error, OSError) and error.errno in DAMAGE_ERRNOS else ""
+        raise Misconfigured(f"cannot read {file}: {getattr(error, 'strerror', None) or error}", hint) from errors
