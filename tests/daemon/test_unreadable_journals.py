@@ -98,7 +98,7 @@ def test_a_lack_of_descriptors_does_not_hide_an_orphaned_journal(home: HomeFolde
 
 
 def test_a_mount_does_not_resume_it_as_empty(home: HomeFolder) -> None:
-    with unreadable(home.mounts / "journal-1"), pytest.raises(Unreachable, match="cannot be listed"):
+    with unreadable(home.mounts / "journal-1"), pytest.raises(Unreachable, match="cannot be read"):
         recover(home.mounts / "journal-1", SILENT)
 
 

@@ -105,7 +105,7 @@ def create(
     print_code(reply, command, "join", **more)
     if not wants_json():
         say(f"It shows this root certificate when the connection is genuine: {root}")
-        if "utf" in sys.stdout.encoding.lower():  # it is drawn with block characters
+        if "utf" in (sys.stdout.encoding or "utf-8").lower():  # it is drawn with block characters
             say_lines(_qr_code(f"{command} {_with_places(reply)}"))
 
 

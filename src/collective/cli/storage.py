@@ -157,7 +157,7 @@ def _node_lines(report: dict[str, Any]) -> Iterator[str]:
         used = node_contents(node["used_bytes"], node["chunks"])
         if node.get("draining"):
             state = f"being emptied, {used} left" if node["chunks"] else "empty"
-            if node["quarantined"] and not node["chunks"]:
+            if not node["chunks"] and node["quarantined"]:
                 state += ", except for broken chunks (see `collective status`)"
         elif node.get("read_only"):
             state = f"{used}, read-only"

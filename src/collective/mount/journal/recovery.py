@@ -171,7 +171,7 @@ def recover(folder: Path, observer: Observer) -> Recovery:
             refusal.hint += f"; to go on without its unsent changes, move that folder out of {folder.parent}"
             raise refusal from error
         found = _recover(folder, observer)
-    settle_originals(folder, found.damage and found.damage.folder)
+    settle_originals(folder, found.damage.folder if found.damage else None)
     return found
 
 
