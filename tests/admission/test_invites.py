@@ -382,6 +382,21 @@ async def test_a_removed_inviter_invites_nobody(world: World) -> None:
         await world.join(keys, "carol")
 
 
+async def test_an_invite_is_listed_as_withdrawn_once_a_guest_was_removed(world: World) -> None:
+    async def listed() -> list[str]:
+        reply = await world.inviter().list(Caller(None), admission_pb2.ListInvitesRequest())
+        return [info.state for info in reply.invites]
+
+    keys = await world.invite(max_uses=3)
+    await world.join(keys, "bob")
+    assert await listed() == ["open"]
+    removal = feed_pb2.RemoveMember(member_domain=f"bob.{FEDERATION}")
+    world.alice.writer.append_root([feed_pb2.RootOperation(id=operation_id(), remove_member=removal)])
+    assert await listed() == ["withdrawn"]
+    with pytest.raises(Refused):
+        await world.join(keys, "carol")
+
+
 async def test_only_the_code_admits(world: World) -> None:
     """A request signed without it, changed on its way or meant for another invite is refused."""
     keys, other = await world.invite(), await world.invite()

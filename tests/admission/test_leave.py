@@ -128,7 +128,8 @@ async def test_removal_lists_last_copies_of_backups_that_this_home_cannot_read(t
     if not is_host:
         assert "cannot count: ask bob@media.collective" in await said()
         return
-    assert not await said()
+    assert "3 of the files of bob@media.collective are left with one copy" in await said()
+    assert "lost" not in await said()
     assert "3 of the files of bob@media.collective may be lost" in await said(bob.own_domain)
     holdings.lose(bob.writer, [(store, versions[0])])
     assert "1 of the files of bob@media.collective have no other holder" in await said()

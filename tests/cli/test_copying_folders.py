@@ -37,7 +37,7 @@ from collective.daemon.home import Home
 from collective.daemon.home_folder import HomeFolder
 from collective.daemon.runtime import SystemClock, run
 from collective.transfer.api import path_changes
-from collective.wire.control_pb2 import EmptyTrashReply, EmptyTrashRequest
+from collective.wire.control_pb2 import AwaitLevelReply, CommitReply, EmptyTrashReply, EmptyTrashRequest
 
 YEAR_1601_NS = -11_644_473_600 * 10**9
 LONG_NAME = "漢" * 83 + ".mkv"  # 253 bytes
@@ -1257,3 +1257,14 @@ def test_an_interrupted_cp_names_the_command_that_completes_it(
     for _ in range(2):
         library.run(*shlex.split(said.partition(str(library.home))[2]))
         assert library.run("ls", "-R", copy).stdout == whole
+
+
+async def test_put_names_the_holders_of_the_content_and_not_of_the_last_entry() -> None:
+    """Every host has the entries; a last batch of folders says nothing about who holds the files."""
+
+    async def call(request: Any, *_: object) -> AwaitLevelReply:
+        return AwaitLevelReply(level="two", holders=["alice", "bob"] if request.version_id else ["alice", "carol"])
+
+    batches = [put._CommittedBatch(CommitReply(), versions, []) for versions in ([b"film"], [])]
+    await put._await_level(Mock(call=call), batches, 1, result := put.PutResult(asked="two"))
+    assert result.holders == ["alice", "bob"]

@@ -19,7 +19,7 @@ from collective.daemon.founding import Reachability, found_home
 from collective.daemon.home import Home
 from collective.transfer.nodes.absent_nodes import nodes_on_record
 from collective.transfer.nodes.directory import NodeDirectory
-from collective.wire import control_pb2, lane_pb2
+from collective.wire import control_pb2, feed_pb2, lane_pb2
 
 NODE = "node-02@alice.media.collective"
 
@@ -52,6 +52,19 @@ async def register(nodes: NodeDirectory, *, works: bool = True) -> None:
     nodes.client.call = AsyncMock(return_value=lane_pb2.NodeStatusReply(), side_effect=None if works else error)
     nodes.register(control_pb2.RegisterNodeRequest(federated_address=NODE))
     await nodes.refresh()
+
+
+async def test_a_lowered_pledge_lowers_the_free_space_at_once(tmp_path: Path) -> None:
+    """Only space that is missing with a node is waited for."""
+    home, clock = Home(tmp_path / "alice"), ManualClock()
+    found_home(home, clock, "media.collective", "alice.media.collective", Reachability([]), ())
+    with home.locked():
+        parts = CoordinatorServices(context := open_context(home, clock, SILENT))
+        maintenance = Maintenance(context, Mock(), AsyncMock())
+        published = feed_pb2.Card(pledge_bytes=10**12, free_bytes=10**12)
+        assert maintenance._free_bytes(published, 10**12) == 10**12
+        assert maintenance._free_bytes(published, 10**9) == 10**9
+        await parts.close()
 
 
 async def test_a_running_node_is_given_up_while_its_disk_is_dead(tmp_path: Path) -> None:

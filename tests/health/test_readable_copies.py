@@ -9,7 +9,7 @@ from typing import Any
 from unittest.mock import AsyncMock, Mock, patch
 
 import pytest
-from support.catalogs import TestFederation, put_versions
+from support.catalogs import TestFederation, operation_id, put_versions
 from support.memory import tmp_path as tmp_path
 from support.reports import status_service
 
@@ -20,6 +20,7 @@ from collective.chunks.object_client import ObjectClient
 from collective.cli.status import _describe_copies
 from collective.core.address import parse_address
 from collective.core.errors import Unreachable
+from collective.core.sizes import format_size
 from collective.daemon.coordinator.health_watch import AlertService, HealthWatch
 from collective.gossip import State
 from collective.health.finding import exit_code, summary
@@ -27,6 +28,7 @@ from collective.health.history import HealthHistory
 from collective.health.store_safety import ReachableMembers, StoreSafety, assess, copy_findings, reach_of
 from collective.transfer.feeds.gossip_view import PeerState
 from collective.transfer.nodes.record import NodeRecord
+from collective.transfer.replicas.receiver import PLEDGE_FULL
 from collective.wire import feed_pb2, lane_pb2
 
 ALICE, BOB, CAROL = (f"{name}.media.collective" for name in ("alice", "bob", "carol"))
@@ -198,9 +200,37 @@ def test_with_too_few_homes_the_remedy_is_another_one_or_fewer_copies(alice: Cat
     assert "only this home" in finding.mend
     assert "collective datastore set /media --replicas 1 " in finding.mend
     (finding,) = copy_findings(lacking, {}, 2, set())
+    assert finding.mend.startswith("no other home is chosen for them yet")
+
+
+def test_missing_copies_are_explained_by_the_limit_or_the_refusal(alice: Catalog) -> None:
+    put_versions(alice, store_of(alice).feed_id, 1, [ALICE, BOB])
+    lacking = counted(alice, [ANSWERS], bob=State.ALIVE, carol=State.ALIVE)
+    (finding,) = copy_findings(lacking, {}, 3, set())
     assert "copies are being made;" in finding.mend
-    (finding,) = copy_findings(lacking, {}, 2, set(), bwlimit=512_000)
+    (finding,) = copy_findings(lacking, {}, 3, set(), bwlimit=512_000)
     assert "at most 512 kB a second now (--bwlimit" in finding.mend
+    (finding,) = copy_findings(lacking, {BOB: f"{BOB} hosts 1999999 of 2000000 {PLEDGE_FULL} 5000 more"}, 3, set())
+    assert f"its pledge of {format_size(2_000_000)} has no room for them; ask a member for a larger" in finding.mend
+
+
+def test_missing_copies_of_a_removed_owner_are_reported_to_its_readers(tmp_path: Path) -> None:
+    federation = TestFederation(tmp_path)
+    alice, bob = federation.add("alice"), federation.add("bob")
+    store_id = datastores.create_datastore(bob.writer, b"/media", feed_pb2.MEDIA, 2, {}).feed_id
+    datastores.grant(bob.writer, b"/media", [feed_pb2.READ], "alice@media.collective")
+    versions = put_versions(bob, store_id, 2, [BOB, ALICE])
+    federation.sync()
+    holdings.hold(alice.writer, store_id, versions)
+    federation.sync()
+    assert "orphan-copies-missing" not in str(status_service(alice).document([ANSWERS], peers(bob=State.ALIVE)))
+    removal = feed_pb2.RemoveMember(member_domain=BOB)
+    alice.writer.append_root([feed_pb2.RootOperation(id=operation_id(), remove_member=removal)])
+    report: Any = status_service(alice).document([ANSWERS], {})
+    (found,) = [one for one in report["findings"] if one["kind"] == "orphan-copies-missing"]
+    assert "2 files have fewer than 2 copies" in found["message"]
+    assert f"collective datastore adopt /media@{BOB}" in found["mend"]
+    federation.close()
 
 
 @pytest.mark.parametrize("may_sleep", [True, False])

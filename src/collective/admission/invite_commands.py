@@ -9,7 +9,14 @@ from collective.admission.admitting_home import AdmittingHome, holds_root
 from collective.admission.bootstrap import name_is_taken
 from collective.catalog import Catalog
 from collective.catalog.enrolments import find_enrolment, open_codes, withdraw_codes
-from collective.catalog.invites import Invitation, confirm_member, invites_of, unconfirmed_members, withdraw
+from collective.catalog.invites import (
+    Invitation,
+    confirm_member,
+    invites_of,
+    shown_state,
+    unconfirmed_members,
+    withdraw,
+)
 from collective.catalog.models import path_text
 from collective.catalog.permissions import has_expired, rights_text
 from collective.core.address import member_identity, parse_address, parse_pattern
@@ -92,7 +99,14 @@ class InviteCommands:
         now = self.catalog.clock.wall() * 1000
         found = reversed(invites_of(self.catalog.reader, self.catalog.own_domain))
         waiting = [(one.invite.id, domain) for one, domain in unconfirmed_members(self.catalog.reader)]
-        infos = [_info(one, now, [domain for id_, domain in waiting if id_ == one.invite.id]) for one in found]
+        infos = [
+            _info(
+                one,
+                shown_state(self.catalog.reader, one, now),
+                [domain for id_, domain in waiting if id_ == one.invite.id],
+            )
+            for one in found
+        ]
         for grant in (grant for info in infos for grant in info.grants):
             if store := self.catalog.reader.find_store(grant.feed_id):  # it may have been renamed
                 grant.path = store.path_before
@@ -199,7 +213,7 @@ class InviteCommands:
                     yield f"{member_identity(store.owner)} gives {grant.subject} {rights} in {where}: the newcomer too"
 
 
-def _info(found: Invitation, now_milliseconds: float, unconfirmed: Iterable[str]) -> admission_pb2.InviteInfo:
+def _info(found: Invitation, state: str, unconfirmed: Iterable[str]) -> admission_pb2.InviteInfo:
     terms = found.terms
     return admission_pb2.InviteInfo(
         id=found.invite.id,
@@ -207,7 +221,7 @@ def _info(found: Invitation, now_milliseconds: float, unconfirmed: Iterable[str]
         expires_milliseconds=terms.expires_milliseconds,
         max_uses=terms.max_uses,
         for_domain=terms.for_domain,
-        state=found.state(now_milliseconds),
+        state=state,
         guests=found.guests,
         unconfirmed=unconfirmed,
     )

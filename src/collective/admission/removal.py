@@ -18,12 +18,13 @@ from collective.admission.machines import OWN_NAMES, certified_by_hand, machine_
 from collective.catalog import Catalog, DataStore
 from collective.catalog.enrolments import forget_enrolment, may_administer, open_codes, withdraw_codes
 from collective.catalog.feeds.store_keys import key_recipients
+from collective.catalog.hosted import offered_by
 from collective.catalog.invites import invites_of
 from collective.catalog.models import path_text
 from collective.catalog.purge import queued_changes
 from collective.core.address import member_identity
 from collective.core.errors import CollectiveError, NotFound, Refused
-from collective.core.sizes import format_count
+from collective.core.sizes import format_count, format_size
 from collective.net.methods import Caller
 from collective.wire import control_pb2, feed_pb2
 
@@ -198,11 +199,27 @@ class RemovalService:
             yield f"{alone} of {files} have no other holder: {remedy}, or {lost}"
         if unsure := counts.versions_with_fewer(1, others - unconfirmed) - alone:
             yield f"{unsure} of {files} may be lost: no home that stays can confirm a copy now"
+        if store.replicas > 1 and store.owner != domain and (single := counts.versions_with_fewer(2, others) - alone):
+            yield f"{single} of {files} are left with one copy{self._second_copies(store, domain, others)}"
+
+    def _second_copies(self, store: DataStore, domain: str, others: Set[str]) -> str:
+        """Whether the homes that stay offer as much as that member holds, of all DataStores."""
+        reader, hosts = self.catalog.reader, set(store.hosts).intersection(others) - {store.owner}
+        free = sum(offered_by(reader, member) for name, member in reader.active_members().items() if name in hosts)
+        if free >= (held := max(1, reader.hosted_bytes(domain))):
+            return " until another home has taken a second"
+        return (
+            f", and may stay so: that member holds {format_size(held)}, and the other hosts offer {format_size(free)}."
+            " Have one raise its --pledge, or invite another home first"
+        )
 
     def _left_behind(self, store: DataStore, others: Set[str]) -> Iterator[str]:
         """What becomes of a DataStore when its owner is removed."""
         if key_recipients(self.catalog.reader, store) & others:
-            yield "nothing changes in it any more; what others hold of it stays with them"
+            yield (
+                "nothing changes in it any more; what others hold of it stays with them, and no copy is replaced until"
+                " a member who may read it takes it over (`collective datastore adopt`)"
+            )
         else:
             yield (
                 "no other member may read it, so its files can never be fetched again; the owner of a lost or stolen"

@@ -67,6 +67,12 @@ def _read(reader: Reader, owner: str, raw: bytes, withdrawn: int) -> Invitation:
     return Invitation(invite, terms, owner, bool(withdrawn), tuple(reader.database.column(query, owner, invite.id)))
 
 
+def shown_state(reader: Reader, found: Invitation, now_milliseconds: float) -> str:
+    """As `Invitation.state`; the removal of a guest withdraws the invite, since that member knows the code."""
+    state = found.state(now_milliseconds)
+    return "withdrawn" if state == "open" and not reader.removed_members().isdisjoint(found.guests) else state
+
+
 def withdraw(writer: FeedWriter, invite_id: bytes) -> None:
     """No home can join with it any more. Raises: NotFound."""
     with writer.database.change():

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping, Sequence
 
 from collective.catalog import Catalog
-from collective.catalog.invites import invites_of
+from collective.catalog.invites import invites_of, shown_state
 from collective.catalog.models import path_text
 from collective.catalog.queries.copy_totals import copy_totals
 from collective.catalog.queries.reader import Reader
@@ -28,7 +28,7 @@ def access_document(catalog: Catalog, now: float, sent: Mapping[str, SentBytes])
         "invites": [
             {
                 "id": found.invite.id.hex()[:8],
-                "state": found.state(now * 1000),
+                "state": shown_state(reader, found, now * 1000),
                 "expires": found.terms.expires_milliseconds / 1000,
                 "for": found.terms.for_domain,
                 "max_uses": found.terms.max_uses,

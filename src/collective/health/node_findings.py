@@ -167,7 +167,7 @@ def full_storage_remedy(reader: Reader) -> str:
     whose = ", ".join(map(member_identity, owners[:NAMED_AT_MOST])) + (", …" if owners[NAMED_AT_MOST:] else "")
     return (
         f"copies for {whose} take the space: add storage, or ask for files to be removed there;"
-        " a lower --pledge keeps further copies out"
+        " a lower --pledge keeps further copies out; copies that are no longer wanted here go after a week"
     )
 
 

@@ -27,11 +27,14 @@ from collective.health.key_safety import reported_lost
 from collective.transfer.feeds.gossip_view import PeerState
 from collective.transfer.nodes.absent_nodes import nodes_on_record
 from collective.transfer.nodes.record import NodeRecord
+from collective.transfer.replicas.receiver import PLEDGE_FULL
 from collective.wire import feed_pb2
 
 BACKUP_WITHIN = "backup_within"  # in a DataStore's metadata: how old its newest whole backup may be
 _KEYS, _SNAPSHOT = "keys", "snapshot"
+_MORE_HOSTS = "ask a member for a larger --pledge (`collective df` shows each), or invite another home"
 _STORAGE_FULL = re.compile("^the storage (of this home )?is full")  # a member's refusal, worded for its own home
+_PLEDGE_FULL = re.compile(rf"^\S+ hosts \d+ of (\d+) {PLEDGE_FULL} \d+ more")
 
 
 @dataclass(frozen=True)
@@ -215,6 +218,9 @@ def copies_under_way(
 
 def as_said_of_member(refusal: str) -> str:
     """Reword a member's refusal of a copy, in which "this home" means that member's."""
+    refusal = _PLEDGE_FULL.sub(
+        lambda found: f"its pledge of {format_size(int(found[1]))} has no room for them", refusal
+    )
     return _STORAGE_FULL.sub("its storage is full", refusal)
 
 
@@ -236,10 +242,14 @@ def copy_findings(
         mend = "; ".join(f"{member}: {as_said_of_member(reason)}" for member, reason in sorted(reasons.items()))
         if any(map(_STORAGE_FULL.match, reasons.values())):
             mend += "; ask for more storage there, invite another home, or remove files (`collective trash empty`)"
+        elif any(map(_PLEDGE_FULL.match, reasons.values())):
+            mend += f"; {_MORE_HOSTS}"
         if not mend and safety.files_by_copies.get(0, 0) >= safety.below_target:
             mend = "no home that answers is known to hold them, so no copies can be made"
         if not mend and not has_storage:
             mend = "this home has no storage for a copy: if this stays, start its coordinator with --storage SIZE"
+        if not mend and not any(one.lacking and one.is_live for one in safety.counts.copies):
+            mend = f"no other home is chosen for them yet; if this stays, {_MORE_HOSTS}"
         if not mend and bwlimit:
             mend = f"copies are being made, at most {format_size(bwlimit)} a second now (--bwlimit, network.bwlimit)"
             mend += "; raise that, or add a member with room if this stays"
@@ -303,7 +313,17 @@ def failing_copy_findings(failing: Mapping[str, str], explained: Set[str]) -> It
 
 
 def shared_findings(safety: StoreSafety) -> Iterable[Finding]:
-    """Of another member's DataStore. Missing copies are left to its owner."""
+    """Of another member's DataStore. Missing copies are left to its owner, unless that was removed."""
+    if safety.store.is_orphaned and safety.store.readable and safety.below_target and safety.available is not False:
+        too_few = f"{_files_have(safety.below_target)} fewer than {safety.store.replicas} copies"
+        yield Finding(
+            "warning",
+            f"{safety.address}: {too_few}, and none are made, since its owner was removed",
+            f"one member takes it over: collective datastore adopt {shlex.quote(safety.address)}; or give it up here:"
+            f" collective federation purge {member_identity(safety.store.owner)}",
+            "orphan-copies-missing",
+            safety.address,
+        )
     if safety.available is not False or not safety.store.readable:
         return
     owner = member_identity(safety.store.owner)

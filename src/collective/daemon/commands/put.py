@@ -398,7 +398,7 @@ async def _await_level(
     one belongs to an earlier entry. `result` gets the lowest level reached."""
     if result.asked != "two":
         return
-    result.level = "two"
+    result.level, has_version = "two", False
     for one in stored:
         waiting = [b"", *one.version_ids]
         while waiting:
@@ -412,7 +412,8 @@ async def _await_level(
                 unless_away=not result.insists,
             )
             reply = await control.call(request, control_pb2.AwaitLevelReply, timeout_seconds + 10)
-            result.holders = sorted(reply.holders)
+            if waiting[0] or not has_version or reply.level != "two":  # a home may have an entry without any content
+                result.holders, has_version = sorted(reply.holders), bool(waiting[0])
             if reply.level != "two":
                 result.level, result.reason = reply.level, reply.reason
                 return

@@ -224,6 +224,8 @@ class Maintenance:
         stated = record.free_bytes if record.HasField("free_bytes") else None
         room, _ = space_on_nodes(self._nodes.all())
         free = max(0, min(pledge_bytes - hosted_here(self._catalog.writer), room))
+        if stated is not None and pledge_bytes < record.pledge_bytes:  # that does not pass by itself
+            stated = min(stated, max(0, pledge_bytes - hosted_here(self._catalog.writer)))
         if self._no_space_since is not None and pledge_bytes:
             return stated
         if stated is None or stated <= free:
