@@ -109,6 +109,21 @@ def test_the_same_files_show_at_the_same_path_everywhere(world: World) -> None:
 
 
 @pytest.mark.parametrize("had_delete", [True, False])
+def test_an_adopted_copy_is_counted_once_before_leaving(world: World, had_delete: bool) -> None:
+    """The old DataStore learns of no later copy, so there every copy looks like the last."""
+    datastores.grant(world.alice.writer, b"/media", [feed_pb2.READ], f"dave@{FEDERATION}")
+    world.federation.sync()
+    world.remove_alice()
+    assert [(one.owner, one.alone) for one in holdings.held_here(world.carol.writer)] == [(ALICE, 3)]
+    adopter = world.bob if had_delete else world.dave
+    new = world.adopt(adopter)
+    assert [(one.owner, one.alone) for one in holdings.held_here(world.carol.writer)] == [(new.owner, 3)]
+    holdings.hold(adopter.writer, new.feed_id, world.films)
+    world.federation.sync()
+    assert [(one.owner, one.alone) for one in holdings.held_here(world.carol.writer)] == [(new.owner, 0)]
+
+
+@pytest.mark.parametrize("had_delete", [True, False])
 def test_a_reader_whom_the_adopter_revokes_cannot_fetch_from_the_old_datastore(world: World, had_delete: bool) -> None:
     """carol may only read: if her revocation counted at other homes, any reader could shut the others out."""
     adopter, other = (world.bob, world.carol) if had_delete else (world.carol, world.bob)

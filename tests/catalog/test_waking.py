@@ -240,6 +240,16 @@ def test_a_lost_tail_of_member_and_root_feed_comes_back(three: TestFederation) -
     assert alice.writer.unverified_feeds() == {}
 
 
+def test_a_mistyped_member_excuses_nobody_and_is_named(three: TestFederation) -> None:
+    old = three.saved_database("alice")
+    datastores.create_datastore(three.catalogs["alice"].writer, b"/later", 0, 1, {})
+    three.exchange("alice", "bob", "carol")
+    alice = three.restart("alice", old)
+    alice.writer.member_responses.excused.update(["bob", "carl"])
+    assert rollback_check.awaited(alice.writer) == [domain("carol")]
+    assert rollback_check.unknown_excuses(alice.writer) == ["carl"]
+
+
 def test_an_admission_in_the_lost_tail_comes_back(three: TestFederation) -> None:
     """dave was admitted, alice's database rolled back; he is a member again with the same feed."""
     old = three.saved_database("alice")

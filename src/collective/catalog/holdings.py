@@ -46,6 +46,11 @@ _OTHER_HOLDERS = (
 _HELD_BY_OTHERS = f"SELECT 1 {_OTHER_HOLDERS}"
 # whether a member holds a version v: not this home (?1), nor one in the JSON list ?2
 HELD_ELSEWHERE = f"EXISTS ({_HELD_BY_OTHERS} AND c.domain NOT IN (SELECT value FROM json_each(?2)))"
+# whether a member that is not in the JSON list ?2 holds a version v in the DataStore ?4, which has adopted it
+_HELD_IN_SUCCESSOR = (
+    "EXISTS (SELECT 1 FROM copies c JOIN members o ON o.domain = c.domain AND NOT o.removed WHERE c.feed_id = ?4"
+    " AND c.version_id = v.version_id AND c.held AND c.domain NOT IN (SELECT value FROM json_each(?2)))"
+)
 # whether a version v is placed on this home (?1)
 PLACED_HERE = (
     "EXISTS (SELECT 1 FROM placements p WHERE p.feed_id = v.feed_id AND p.version_id = v.version_id AND p.domain = ?1)"
@@ -595,17 +600,20 @@ def has_stated_copies(writer: FeedWriter, store_id: bytes, domain: str) -> bool:
 def held_here(writer: FeedWriter, ignored: Set[str] = frozenset()) -> list[HeldHere]:
     """Totals of what this home holds, also by a pin, for each DataStore: its live versions, or all unreleased ones if
     it is not readable here; without snapshots. For `alone`, copies do not count at the `ignored` members, nor at those
-    that lack the DataStore's snapshot. Not for event loops."""
+    that lack the DataStore's snapshot. A version that is held after an adoption counts only in the adopted DataStore.
+    Not for event loops."""
     held = []
     for store in (one for one in writer.reader.datastores() if one.path == one.path_before):  # not deleted
         ((versions, size_bytes, alone, alone_bytes),) = writer.database.rows(
             "SELECT count(*), sum(size_bytes), sum(alone), sum(alone * size_bytes) FROM (SELECT v.size_bytes,"
             f" NOT {HELD_ELSEWHERE} AS alone FROM versions v CROSS JOIN feeds f USING (feed_id)"
             f" WHERE v.feed_id = ?3 AND NOT v.released AND {STATED_HERE} AND (f.opened_seq = 0 OR {LIVE})"
-            f" AND v.version_id NOT IN ({SNAPSHOT_VERSIONS}) LIMIT -1)",  # LIMIT: `alone` is read once
+            f" AND v.version_id NOT IN ({SNAPSHOT_VERSIONS}) AND (?4 IS NULL OR NOT {_HELD_IN_SUCCESSOR})"
+            " LIMIT -1)",  # LIMIT: `alone` is read once
             writer.own_domain,
             json.dumps(sorted(ignored | followers_without_snapshot(writer, store))),
             store.feed_id,
+            next((new.feed_id for new in writer.reader.successors(store, feed_pb2.READ) if not new.is_deleted), None),
         )
         if versions:
             held.append(HeldHere(store.path, store.owner, versions, size_bytes, alone, alone_bytes))

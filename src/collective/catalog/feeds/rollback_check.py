@@ -241,7 +241,18 @@ def _removed_on_other_branches(writer: FeedWriter) -> set[str]:
 
 def excused(writer: FeedWriter) -> set[str]:
     """The members named with `--without`: by domain, by identity, or by an unambiguous first label."""
-    words = writer.member_responses.excused
+    return _members_named(writer, writer.member_responses.excused)
+
+
+def unknown_excuses(writer: FeedWriter) -> list[str]:
+    """What `--without` names that is neither a member known here nor a returned DataStore."""
+    if not _others(writer):  # see `lists_no_others`
+        return []
+    stores = {feed_id.hex()[:12] for feed_id in writer.unverified_feeds()}
+    return sorted(word for word in writer.member_responses.excused - stores if not _members_named(writer, {word}))
+
+
+def _members_named(writer: FeedWriter, words: set[str]) -> set[str]:
     others = _others(writer)
     labels = Counter(domain.split(".", 1)[0] for domain in others)
     return {

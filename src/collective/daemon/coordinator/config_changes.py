@@ -12,6 +12,7 @@ from cryptography import x509
 
 from collective.admission import open_home_keys
 from collective.catalog import Catalog
+from collective.catalog.feeds.rollback_check import unknown_excuses
 from collective.catalog.queries.reader import Reader
 from collective.catalog.retention.running_time import absent_seconds
 from collective.core.address import FederatedAddress, parse_pattern
@@ -128,6 +129,8 @@ def start_warnings(context: HomeContext) -> Iterator[str]:
     members = [member.domain for member in context.catalog.reader.members() if not member.removed]
     if left_out := [domain for domain in members if not context.trust.is_trusted(domain)]:
         yield f"this home does not deal with {', '.join(left_out)}: federation.trusted_domains does not name them"
+    for word in unknown_excuses(context.catalog.writer):
+        yield f"--without {word} names no member that this home waits for: `collective status` lists those"
     yield from _listening_warnings(context, context.settings)
     yield from _datastore_warnings(context.catalog.reader, context.config.datastores)
 
