@@ -6,7 +6,7 @@ import errno
 import os
 import shutil
 from pathlib import Path
-from unittest.mock import AsyncMock
+from unittest.mock import AsyncMock, Mock
 
 import pytest
 from home_in_memory import home_in_memory, mount_in_memory
@@ -19,9 +19,10 @@ from collective.core.errors import Unreachable
 from collective.core.observe import SILENT
 from collective.core.sizes import KIB
 from collective.daemon.unsent_changes import UnsentRecord, count_unsent, note_damage, read_unsent
+from collective.mount.journal import bad_sectors
 from collective.mount.journal.records import HEADER_BYTES
 from collective.mount.journal.recovery import Recovery, recover
-from collective.mount.journal.segments import read_sync_mark
+from collective.mount.journal.segments import SYNC_MARK, read_sync_mark
 from collective.mount.journal.space import JournalSettings
 from collective.mount.writeback.described import ChangeDescription
 from collective.wire import feed_pb2
@@ -159,6 +160,7 @@ def fail_reads(monkeypatch: pytest.MonkeyPatch, path: Path, start: int, end: int
         views[0][: len(data)] = data
         return len(data)
 
+    monkeypatch.setattr(bad_sectors, "PAUSE_SECONDS", 0)
     monkeypatch.setattr(os, "pread", read)
     monkeypatch.setattr(os, "preadv", read_into)
 
@@ -179,6 +181,37 @@ async def test_a_bad_sector_costs_at_most_its_file(
         assert (found.damage.inos, found.damage.is_cut) == ({INO + 1}, False)
     kept = [path.parent for path in segment.parent.rglob("*.unreadable")]
     assert kept == ([] if settled else [found.damage.folder])
+
+
+async def test_a_bad_sector_is_no_torn_end_without_the_sync_mark(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    segment = await killed_journal(tmp_path, 100 * KIB)
+    segment.with_name(SYNC_MARK).unlink()
+    fail_reads(monkeypatch, segment, 8192, 12288)
+    found = recovered(segment.parent)
+    assert (found.damage.inos, found.damage.is_cut, found.records[-1].ino) == ({INO}, False, INO + 2)
+    assert list(found.damage.folder.glob("*.unreadable"))
+
+
+async def test_a_sector_that_works_again_after_the_pause_costs_nothing(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    segment = await killed_journal(tmp_path, 100 * KIB)
+    fail_reads(monkeypatch, segment, 8192, 12288)
+    monkeypatch.setattr(bad_sectors, "time", Mock(sleep=lambda seconds: monkeypatch.undo()))
+    found = recovered(segment.parent)
+    assert (found.damage, len(found.records)) == (None, 7)
+
+
+async def test_zeros_that_begin_inside_an_ino_blame_no_other_file(tmp_path: Path) -> None:
+    segment = await killed_journal(tmp_path, 100 * KIB)
+    data = segment.read_bytes()
+    start = data.index(b"c" * 100) - 17
+    known = (INO + 1).to_bytes(8, "big")[-1:]
+    segment.write_bytes(data[:start] + known + bytes(4096) + data[start + 4097 :])
+    damage = recovered(segment.parent).damage
+    assert (damage.inos, damage.is_cut) == (frozenset(), True)
 
 
 @pytest.mark.parametrize("start", [0, 8192])

@@ -1,13 +1,14 @@
 """Replaces journal segments that have bad sectors by copies with zeros there, which recovery treats as other damage.
 
 A page counts as bad only if the disk works otherwise: half of the segment can be read, the copy is synced, and the page
-fails again after that. A loose cable must not cost unsent changes.
+fails again after a pause. A loose cable must not cost unsent changes.
 """
 
 from __future__ import annotations
 
 import errno
 import os
+import time
 from collections.abc import Iterable
 from contextlib import suppress
 from pathlib import Path
@@ -19,12 +20,18 @@ from collective.mount.journal.segments import COPY_BYTES, list_segments
 
 PAGE_BYTES = 4096
 MOST_BAD_PAGES = 256  # of one segment; each may stall the disk for seconds
+PAUSE_SECONDS = 5.0  # for the reset of a SATA or USB link
 ORIGINAL_SUFFIX = ".unreadable"
 
 
 def replace_unreadable(folder: Path) -> dict[Path, int]:
     """Returns the segments that have lost pages, and how many. Raises: OSError."""
     return {path: count for _, path in list_segments(folder) if (count := _replace(path))}
+
+
+def has_originals(folder: Path) -> bool:
+    """Whether segments were replaced since the last complete recovery. Raises: OSError."""
+    return bool(list_folder(folder, "*" + ORIGINAL_SUFFIX))
 
 
 def settle_originals(folder: Path, keep_in: Path | None) -> None:
@@ -50,8 +57,9 @@ def _replace(path: Path) -> int:
                 bad = _copy_pages(source, copy, pages := range(0, size_bytes, PAGE_BYTES))
                 if len(bad) > MOST_BAD_PAGES or 2 * len(bad) > len(pages):
                     raise OSError(errno.EIO, os.strerror(errno.EIO), str(path))
+                time.sleep(PAUSE_SECONDS if bad else 0)
                 bad = _copy_pages(source, copy, bad)
-            with suppress(OSError):  # not every file system has links
+            with suppress(FileExistsError):
                 os.link(path, path.with_suffix(ORIGINAL_SUFFIX))
             copy_path.replace(path)
         finally:

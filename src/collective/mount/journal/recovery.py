@@ -21,7 +21,7 @@ from collective.core.file_lookup import exists
 from collective.core.observe import Observer
 from collective.core.sizes import MIB
 from collective.core.whole_files import sync_folder
-from collective.mount.journal.bad_sectors import replace_unreadable, settle_originals
+from collective.mount.journal.bad_sectors import has_originals, replace_unreadable, settle_originals
 from collective.mount.journal.records import (
     HEADER_BYTES,
     BaseRecord,
@@ -114,7 +114,8 @@ class _Scan:
         raw = segment.read(segment.end, HEADER_BYTES + header.size_bytes)
         record = decode(header, raw[HEADER_BYTES:], segment.number, begin)
         assert isinstance(record, WriteRecord)
-        is_known = (record.store_id or record.ino) in self._known
+        # the time follows the ino: where it is zero, the zeros of a bad sector may begin inside the ino
+        is_known = (record.store_id or record.ino) in self._known and record.time_ns != 0
         if not is_known or len(self.damaged) >= MOST_SKIPPED or has_damaged_head(header, raw):
             return False
         self.damaged.append(record)
@@ -192,10 +193,11 @@ def _read_and_cut(folder: Path, segments: list[Segment], observer: Observer) -> 
         if not paths:
             (folder / SYNC_MARK).unlink(missing_ok=True)  # the numbers begin anew
             return Recovery()
+        # The mark may be old or on a bad sector itself, and a bad sector must not pass for a torn end.
+        synced = (paths[-1][0], paths[-1][1].stat().st_size) if has_originals(folder) else read_sync_mark(folder)
     except OSError as error:
         raise disk_failure(error, f"the journal at {folder} cannot be listed") from error
-    synced, reason = read_sync_mark(folder), ""
-    scan = _Scan(paths[0][0], synced)
+    scan, reason = _Scan(paths[0][0], synced), ""
     try:
         for number, path in paths:
             segments.append(Segment.open(number, path))
