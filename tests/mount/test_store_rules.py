@@ -184,6 +184,23 @@ async def test_a_file_is_not_emptied_when_the_quota_would_refuse_its_new_content
 
 
 @pytest.mark.parametrize("mount", [control_pb2.DataStoreLimits(quota_bytes=100_000)], indirect=True)
+async def test_an_emptied_file_regains_its_size_although_the_quota_is_spent_meanwhile(
+    mount: Mount, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(store_rules, "WAIT_SECONDS", 0.0)
+    ino = await write(mount, b"file", b"1" * 70_000)
+    await mount.settled()
+    opened = await mount.files.open(ino, os.O_WRONLY | os.O_TRUNC)
+    await mount.files.write(opened.handle, 0, b"2" * 30_000)
+    left = mount.writing._rules._left
+    monkeypatch.setattr(mount.writing._rules, "_left", lambda store: left(store)._replace(left_bytes=-1))
+    await mount.files.write(opened.handle, 30_000, b"2" * 40_000)
+    with pytest.raises(OSError, match="quota"):
+        await mount.files.write(opened.handle, 70_000, b"2")
+    mount.files.release(opened.handle)
+
+
+@pytest.mark.parametrize("mount", [control_pb2.DataStoreLimits(quota_bytes=100_000)], indirect=True)
 async def test_a_file_that_is_saved_anew_has_no_empty_version_and_needs_no_quota_twice(mount: Mount) -> None:
     ino = await write(mount, b"file", b"1" * 70_000)
     await mount.settled()

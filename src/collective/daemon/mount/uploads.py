@@ -34,6 +34,7 @@ BeginUpload = Callable[[bytes, int, int], Awaitable[control_pb2.BeginUploadReply
 PLAN_BYTES = 256 * MIB
 PLAN_SECONDS = 240.0  # a ticket holds for ten minutes; what begins under it must also end under it
 FULL_PAUSE_FACTOR = 30
+LONGEST_FULL_PAUSE_SECONDS = 3600.0
 RETRY_FREE_BYTES = 128 * MIB  # more than the last pieces of a dozen full nodes
 
 
@@ -79,7 +80,8 @@ class Uploader:
                     return await self._upload(content)
             return await self._upload(content)
         except Full as error:
-            self._full[key] = began + FULL_PAUSE_FACTOR * (self._clock.monotonic() - began), error.bare()
+            now = self._clock.monotonic()
+            self._full[key] = now + min(FULL_PAUSE_FACTOR * (now - began), LONGEST_FULL_PAUSE_SECONDS), error.bare()
             with suppress(CollectiveError):  # the coordinator does not see a node's refusal
                 await self._has_space(content, MAX_ENCRYPTED_CHUNK_BYTES)
             raise
