@@ -286,6 +286,24 @@ async def test_a_broken_chunk_that_cannot_be_moved_is_absent_also_after_a_restar
     await store.close()
 
 
+async def test_the_repair_of_a_chunk_that_could_not_be_moved_stays(
+    tmp_path: Path, make_chunk: MakeChunk, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    chunk, store = make_chunk(1, 100_000), ChunkStore.open(tmp_path, capacity_bytes=1 << 30)
+    await store.put(chunk.id, chunk.encrypted)
+    (path,) = tmp_path.glob("chunks/*/*")
+    path.write_bytes(bytes(100) + path.read_bytes()[100:])
+    monkeypatch.setattr(Path, "rename", Mock(side_effect=OSError(errno.EIO, "Input/output error")))
+    with pytest.raises(Corrupt):
+        store.check(chunk.id)
+    monkeypatch.undo()
+    store.look()
+    await store.put(chunk.id, chunk.encrypted)
+    store._list_folder(chunk.id[0])
+    assert store.has(chunk.id)
+    await store.close()
+
+
 @pytest.mark.parametrize("number", [errno.EIO, errno.EUCLEAN])
 async def test_a_damaged_folder_costs_only_its_chunks(tmp_path: Path, make_chunk: MakeChunk, number: int) -> None:
     lost, good = make_chunk(1, 1000), make_chunk(2, 1000)

@@ -55,9 +55,9 @@ def test_drain_names_a_next_step_that_is_not_refused(name: str, last: str) -> No
 def test_a_node_with_unreadable_chunks_alone_does_not_look_empty(report: dict[str, Any]) -> None:
     node = {"address": "node-02@alice.media.collective", "storage_path": "/disk", "answers": True, "draining": True}
     report["nodes"] = [node | {"used_bytes": 0, "chunks": 2}]
-    assert "being emptied, 2 unreadable chunks left" in CliRunner().invoke(storage.list_command).output
+    assert "being emptied, unreadable chunks left" in CliRunner().invoke(storage.list_command).output
     error = CliRunner().invoke(storage.remove, ["node-02"]).exception
-    assert "still has 2 unreadable chunks" in str(error)
+    assert "still has unreadable chunks" in str(error)
     assert "node drain" not in str(error)
 
 

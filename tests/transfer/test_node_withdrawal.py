@@ -43,9 +43,11 @@ async def test_files_that_are_queued_or_lack_their_list_count_as_lost(members: W
     assert found.lost_paths == [b"/media/film"] * is_queued
 
 
-@pytest.mark.parametrize(("set_aside", "lost"), [([b"c" * 32], 1), ([b"d" * 32], 0), (None, 1)])
+@pytest.mark.parametrize(
+    ("set_aside", "disk_errors", "lost"), [([b"c" * 32], 0, 1), ([b"d" * 32], 0, 0), ([b"d" * 32], 1, 1), (None, 0, 1)]
+)
 async def test_a_lost_file_counts_while_the_node_may_have_its_unreadable_chunk(
-    members: World, set_aside: list[bytes] | None, lost: int
+    members: World, set_aside: list[bytes] | None, disk_errors: int, lost: int
 ) -> None:
     """A repair of that disk brings the file back. None: the node does not answer."""
     alice = members.members["alice"]
@@ -58,6 +60,7 @@ async def test_a_lost_file_counts_while_the_node_may_have_its_unreadable_chunk(
     holdings.lose(writer, [(store, layout.version_id)])
     disk: Any = Disk()
     (node,) = disk.all()
+    node.status.disk_errors = disk_errors
     node.missing, node.status = frozenset(set_aside or ()), set_aside and node.status
     unused: Any = None
     found = await NodeWithdrawal(alice.catalog, disk, unused, unused, AsyncMock(return_value=set())).consequences(

@@ -67,7 +67,7 @@ class Quarantine:
         """Whether a listed file may enter the index. One that has been unreadable must open, and a broken one that
         stayed in place must pass its check; else it is retried later."""
         if id_ in self._were_immovable:
-            if id_ in self._unreadable or not _is_whole(chunk_path(self._directory, id_, size_bytes), id_, size_bytes):
+            if not _is_whole(chunk_path(self._directory, id_, size_bytes), id_, size_bytes):
                 self._unreadable[id_] = size_bytes
                 return False
             self._were_immovable.discard(id_)

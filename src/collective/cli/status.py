@@ -131,7 +131,7 @@ def _authority_line(document: dict[str, Any]) -> str:
 def _node_line(node: dict[str, Any]) -> str:
     if not node["answers"]:
         return f"node {node['address']}  does not answer"
-    chunks = format_count(node["chunks"], "unreadable chunk" if node["chunks"] and not node["used_bytes"] else "chunk")
+    chunks = "unreadable chunks" if node["chunks"] and not node["used_bytes"] else format_count(node["chunks"], "chunk")
     if node.get("read_only") or node.get("draining"):  # it has no size to speak of
         state = "being emptied" if node["draining"] else "read-only"
         return f"node {node['address']}  {state}, {format_size(node['used_bytes'])} in {chunks}"

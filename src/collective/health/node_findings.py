@@ -172,8 +172,8 @@ def full_storage_remedy(reader: Reader) -> str:
 
 
 def node_contents(used_bytes: int, chunk_count: int) -> str:
-    """What lies on a node. One that has nothing but unreadable chunks counts them, and not their bytes."""
-    return format_count(chunk_count, "unreadable chunk") if chunk_count and not used_bytes else format_size(used_bytes)
+    """What lies on a node. One that has nothing but unreadable chunks knows neither their bytes nor their number."""
+    return "unreadable chunks" if chunk_count and not used_bytes else format_size(used_bytes)
 
 
 def drain_notes(nodes: Sequence[NodeRecord], draining: Container[str], embedded: str) -> Iterable[Finding]:

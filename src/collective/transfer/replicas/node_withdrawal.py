@@ -109,8 +109,10 @@ class NodeWithdrawal:
         return any(set(self.catalog.reader.holders(*version)) <= own for version in lost)
 
     def _set_aside(self, address: str) -> frozenset[bytes] | None:
-        """The ids of the chunks that a node cannot give; None when it does not answer."""
-        return next((node.missing for node in self.nodes.all() if str(node.address) == address and node.status), None)
+        """The ids of the chunks that a node cannot give; None when it does not answer, or its disk has errors: of a
+        folder that cannot be listed it knows no id."""
+        node = next((node for node in self.nodes.all() if str(node.address) == address), None)
+        return node.missing if node and node.status and not node.status.disk_errors else None
 
     def _lacking(self, there: ChunkIndex, set_aside: frozenset[bytes] | None) -> Iterator[list[Version]]:
         """In batches: the queued or acknowledged versions that may have chunks outside `there`. Then the versions that
