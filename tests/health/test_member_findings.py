@@ -5,10 +5,13 @@ from __future__ import annotations
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any, cast
+from unittest.mock import AsyncMock, Mock
 
+import pytest
 from support.clocks import ManualClock
 
 from collective.catalog.queries.root_feed import RootFeed
+from collective.core.errors import Refused
 from collective.daemon.coordinator.certificates import Certificates
 from collective.health.member_findings import authority_findings
 from collective.wire import feed_pb2
@@ -17,9 +20,10 @@ ALICE, BOB = "alice.media.collective", "bob.media.collective"
 DAY = 86400.0
 
 
-def reader(*deputies: str) -> Any:
-    state = RootFeed(ALICE, b"", {domain: feed_pb2.Deputy(member_domain=domain) for domain in deputies})
-    return SimpleNamespace(root_state=lambda: state)
+def reader(*deputies: str, signer: str = ALICE) -> Any:
+    state = RootFeed(signer, b"", {domain: feed_pb2.Deputy(member_domain=domain) for domain in deputies})
+    founder = SimpleNamespace(domain=ALICE, removed=False)
+    return SimpleNamespace(root_state=lambda: state, members=lambda: [founder], own_domain="carol.media.collective")
 
 
 def certificates(ahead_seconds: dict[str, float], left_seconds: float = 1000 * DAY) -> Certificates:
@@ -62,6 +66,27 @@ def test_a_deputy_is_called_when_the_home_that_admits_members_is_gone() -> None:
     (found,) = authority_findings(reader(BOB), {ALICE: 31 * DAY}, {}, 0.0)
     assert found.severity == "warning"
     assert "take-over, at the home of bob@media.collective" in found.mend
+
+
+def test_the_end_of_the_root_is_announced_a_year_ahead_with_who_can_renew_it() -> None:
+    assert not list(authority_findings(reader(), {}, {}, 0.0, 400 * DAY))
+    (found,) = authority_findings(reader(), {}, {}, 0.0, 300 * DAY)
+    assert "in 300 days all homes stop working" in found.message
+    assert "there is no deputy" in found.mend
+    (found,) = authority_findings(reader(BOB, signer=BOB), {}, {}, 0.0, 300 * DAY)
+    assert "take-over, at the home of alice@media.collective" in found.mend, "the founder keeps the key"
+
+
+async def test_no_take_over_from_a_home_that_tells_another_time() -> None:
+    own, peers = certificates({}), Mock()
+    own._ask = AsyncMock()
+    await own.check_clock(BOB, peers)
+    own._ask.side_effect = lambda domain, _: own.compare_clocks(
+        domain, int(own.catalog.clock.wall() - 900 * DAY) * 1000
+    )
+    own.catalog.observer = Mock()
+    with pytest.raises(Refused, match="clock is 900 days ahead of its clock"):
+        await own.check_clock(BOB, peers)
 
 
 def test_who_must_update_and_until_when() -> None:

@@ -121,7 +121,8 @@ def _cache_line(mount: dict[str, Any], own_domain: str) -> str:
 
 def _authority_line(document: dict[str, Any]) -> str:
     """Who admits members, and until when all goes on without that home."""
-    others = [domain for domain in document["deputies"] if domain != document["admits_members"]]
+    holders = document.get("may_take_over", document["deputies"])
+    others = [domain for domain in holders if domain != document["admits_members"]]
     deputies = ", ".join(map(member_identity, others)) or "none"
     until = datetime.datetime.fromtimestamp(min(document["certificates"][name] for name in ("member-ca", "root-ca")))
     signer = member_identity(document["admits_members"])

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import datetime
+import math
 from collections.abc import Iterable, Mapping
 
 from collective.catalog import Reader
@@ -10,9 +11,11 @@ from collective.catalog.feeds.store_keys import members_without_key
 from collective.catalog.feeds.writer import FeedWriter
 from collective.catalog.invites import unconfirmed_members
 from collective.core.address import member_identity
+from collective.core.sizes import format_span
 from collective.health.finding import Finding
 
 ROOT_SILENT_SECONDS = 30 * 86400.0
+ROOT_ENDS_SECONDS = 365 * 86400.0  # it should have been renewed when 30 months were left
 UPDATE_SECONDS = 90 * 86400.0  # before a home of an earlier version stops
 
 
@@ -47,21 +50,37 @@ def access_findings(writer: FeedWriter) -> Iterable[Finding]:
         )
 
 
+def may_take_over(reader: Reader) -> list[str]:
+    """The members that have the root key and do not admit members now: the deputies, and the founder."""
+    state = reader.root_state()
+    founder = [member.domain for member in reader.members()[:1] if not member.removed]
+    return sorted({*state.deputies, *founder} - {state.signer})
+
+
 def authority_findings(
-    reader: Reader, missed_seconds: Mapping[str, float], outdated: Mapping[str, float], now: float
+    reader: Reader,
+    missed_seconds: Mapping[str, float],
+    outdated: Mapping[str, float],
+    now: float,
+    root_ends: float = math.inf,
 ) -> Iterable[Finding]:
     """`missed_seconds`: how long members did not answer while others did; `outdated`: when the CA of members ends whose
-    version does not renew it, in seconds since 1970 like `now`."""
-    state = reader.root_state()
-    if missed_seconds.get(state.signer, 0.0) >= ROOT_SILENT_SECONDS:
-        deputies = [member_identity(domain) for domain in state.deputies if domain != state.signer]
-        where = f"at the home of {' or '.join(deputies)}" if deputies else "at a deputy's home, and there is none"
+    version does not renew it, in seconds since 1970 like `now` and `root_ends`."""
+    signer, what = reader.root_state().signer, ""
+    if signer != reader.own_domain and 0 < root_ends - now < ROOT_ENDS_SECONDS:
+        what = f"has not renewed the root certificate: in {format_span(root_ends - now)} all homes stop working"
+    elif missed_seconds.get(signer, 0.0) >= ROOT_SILENT_SECONDS:
+        what = "was silent for a month"
+    if what:
+        mend = "there is no deputy, so its owner has to run collective recover; else fetch the files, and found anew"
+        if deputies := " or ".join(map(member_identity, may_take_over(reader))):
+            mend = f"collective federation take-over, at the home of {deputies}"
         yield Finding(
             "warning",
-            f"{member_identity(state.signer)}'s home, which admits members, was silent for a month",
-            f"if it is gone for good: collective federation take-over, {where}",
+            f"{member_identity(signer)}'s home, which admits members, {what}",
+            f"have it started and updated; if it is gone for good: {mend}",
             "root-home-silent",
-            state.signer,
+            signer,
         )
     for domain, ends in outdated.items():
         day = datetime.datetime.fromtimestamp(ends, datetime.UTC).date()

@@ -23,7 +23,7 @@ from collective.health.history import HealthHistory
 from collective.health.home_findings import CERTIFICATE_WARNING_SECONDS, certificate_findings
 from collective.health.key_safety import key_findings, key_notes, keys_document, other_homes_notes, stolen_homes
 from collective.health.lost_files import checking_findings, lost_file_findings, lost_files
-from collective.health.member_findings import access_findings, authority_findings
+from collective.health.member_findings import access_findings, authority_findings, may_take_over
 from collective.health.node_findings import (
     GIVEN_UP,
     drain_notes,
@@ -149,6 +149,7 @@ class StatusService:
             *changes.findings(now),
             *self._own_findings(),
         ]
+        found.sort(key=lambda one: one.kind not in ("database-damaged", "clock"))  # these may cause the others
         asleep = self._asleep(nodes, silent_nodes)
         away = {one.path: one.away for one in own_stores} | {one.address: one.away for one in stores if one.away}
         findings, notes = without_expected(found, asleep, away)
@@ -179,6 +180,7 @@ class StatusService:
             "certificates": ends,
             "admits_members": reader.root_state().signer,
             "deputies": sorted(reader.root_state().deputies),
+            "may_take_over": may_take_over(reader),
             "recovery": keys_document(writer, self.history.key_backups, self.words_checked()),
             "pending": changes.pending(),
             "conflicts": changes.conflicts,
@@ -353,7 +355,8 @@ class StatusService:
         yield from slow_findings(self.answer_times(), peers)
         yield from failed_findings(failed_members(writer).difference(removed))
         yield from stolen_homes(writer)
-        yield from authority_findings(reader, self.history.missed_seconds, outdated, now)
+        root_ends = self.credentials.ends().get("root-ca", math.inf)
+        yield from authority_findings(reader, self.history.missed_seconds, outdated, now, root_ends)
         yield from invited_notes(writer, invited)
         yield from full_member_notes(reader)
         yield from removed_member_notes(writer)

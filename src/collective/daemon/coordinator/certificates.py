@@ -23,7 +23,7 @@ from cryptography.hazmat.primitives.serialization import Encoding
 from collective.catalog import Catalog
 from collective.catalog.queries.root_feed import RootFeed
 from collective.core.clock import SKEW_HINT, SKEW_SECONDS
-from collective.core.errors import CollectiveError, Corrupt, Unreachable
+from collective.core.errors import CollectiveError, Corrupt, Refused, Unreachable
 from collective.core.sizes import format_skew, format_span
 from collective.daemon.certificates import CHECK_SECONDS, until_next_check
 from collective.daemon.coordinator.background import guarded
@@ -102,6 +102,12 @@ class Certificates:
         self.ahead_seconds[domain] = ahead
         return True
 
+    async def check_clock(self, domain: str, peer_directory: PeerDirectory) -> None:
+        """Ask a member for its time now: a wrong clock makes a running home look gone. Raises: Refused."""
+        await self._ask(domain, peer_directory.endpoints(domain))
+        if ahead := self.ahead_seconds.get(domain):
+            raise Refused(f"{domain} answers, and this machine's clock is {format_skew(ahead)} its clock", SKEW_HINT)
+
     def _has_root_changed(self) -> bool:
         with contextlib.suppress(CollectiveError):  # the next look reports it
             return self.catalog.reader.root_state() is not self._seen
@@ -132,7 +138,7 @@ class Certificates:
                 yield Finding(
                     "warning",
                     f"this machine's clock is {how} that of {' and '.join(sorted(found))}",
-                    SKEW_HINT,
+                    f"{SKEW_HINT}; until then remove no home or node that seems gone",
                     "clock",
                 )
 

@@ -157,10 +157,14 @@ class Membership:
             return False
 
     async def _collect_root_feed(self) -> list[str]:
-        """Fetch what the other members have of the root feed; returns those that did not send all."""
+        """Fetch what the other members have of the root feed; returns those that did not send all. Raises: Refused
+        if only a wrong clock may keep the home that admits members from answering."""
         domains = self._context.peer_directory.members()
         complete = await asyncio.gather(*map(self._has_sent_root_feed, domains))
-        return [domain for domain, sent_all in zip(domains, complete, strict=True) if not sent_all]
+        silent = [domain for domain, sent_all in zip(domains, complete, strict=True) if not sent_all]
+        if (signer := self._context.catalog.reader.root_state().signer) in silent:
+            await self._context.certificates.check_clock(signer, self._context.peer_directory)
+        return silent
 
     async def _has_sent_root_feed(self, domain: str) -> bool:
         try:
