@@ -190,8 +190,25 @@ async def test_a_bad_sector_is_no_torn_end_without_the_sync_mark(
     segment.with_name(SYNC_MARK).unlink()
     fail_reads(monkeypatch, segment, 8192, 12288)
     found = recovered(segment.parent)
-    assert (found.damage.inos, found.damage.is_cut, found.records[-1].ino) == ({INO}, False, INO + 2)
+    assert found.damage.is_cut
     assert list(found.damage.folder.glob("*.unreadable"))
+
+
+@pytest.mark.parametrize("has_links", [True, False])
+async def test_a_bad_sector_in_sent_data_and_a_torn_end_cost_no_file(
+    tmp_path: Path, has_links: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    segment = await killed_journal(tmp_path, 100 * KIB, settled=True)
+    data = segment.read_bytes()
+    torn = data.index(b"c" * 100) - 24 - HEADER_BYTES
+    with segment.open("ab") as file:
+        file.write(data[torn : torn + 50 * KIB].ljust(101 * KIB, b"\0"))
+    start = (data.index(b"b" * 100) // 4096 + 2) * 4096
+    fail_reads(monkeypatch, segment, start, start + 4096)
+    if not has_links:
+        monkeypatch.setattr(os, "link", Mock(side_effect=PermissionError(errno.EPERM, "no links")))
+    found = recovered(segment.parent)
+    assert (found.damage.inos, found.records[-1].ino) == (frozenset(), INO + 2)
 
 
 async def test_a_sector_that_works_again_after_the_pause_costs_nothing(

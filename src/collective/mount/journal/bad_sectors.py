@@ -14,6 +14,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import BinaryIO
 
+from collective.core.disk_errors import DAMAGE_ERRNOS
 from collective.core.file_lookup import list_folder
 from collective.core.whole_files import sync_folder
 from collective.mount.journal.segments import COPY_BYTES, list_segments
@@ -30,7 +31,7 @@ def replace_unreadable(folder: Path) -> dict[Path, int]:
 
 
 def has_originals(folder: Path) -> bool:
-    """Whether segments were replaced since the last complete recovery. Raises: OSError."""
+    """Whether segments have lost pages since the last complete recovery. Raises: OSError."""
     return bool(list_folder(folder, "*" + ORIGINAL_SUFFIX))
 
 
@@ -59,13 +60,23 @@ def _replace(path: Path) -> int:
                     raise OSError(errno.EIO, os.strerror(errno.EIO), str(path))
                 time.sleep(PAUSE_SECONDS if bad else 0)
                 bad = _copy_pages(source, copy, bad)
-            with suppress(FileExistsError):
-                os.link(path, path.with_suffix(ORIGINAL_SUFFIX))
+            if bad:
+                _keep_original(path)
             copy_path.replace(path)
         finally:
             copy_path.unlink(missing_ok=True)
     sync_folder(path.parent)
     return len(bad)
+
+
+def _keep_original(path: Path) -> None:
+    original = path.with_suffix(ORIGINAL_SUFFIX)
+    try:
+        os.link(path, original)
+    except OSError as error:
+        if error.errno in DAMAGE_ERRNOS:
+            raise
+        original.touch()  # for `has_originals`: not every file system has links
 
 
 def _copy_pages(source: BinaryIO, copy: BinaryIO, starts: Iterable[int]) -> list[int]:

@@ -193,11 +193,11 @@ def _read_and_cut(folder: Path, segments: list[Segment], observer: Observer) -> 
         if not paths:
             (folder / SYNC_MARK).unlink(missing_ok=True)  # the numbers begin anew
             return Recovery()
-        # The mark may be old or on a bad sector itself, and a bad sector must not pass for a torn end.
-        synced = (paths[-1][0], paths[-1][1].stat().st_size) if has_originals(folder) else read_sync_mark(folder)
+        has_lost_pages = has_originals(folder)
     except OSError as error:
         raise disk_failure(error, f"the journal at {folder} cannot be listed") from error
-    scan, reason = _Scan(paths[0][0], synced), ""
+    synced, reason = read_sync_mark(folder), ""
+    scan = _Scan(paths[0][0], synced)
     try:
         for number, path in paths:
             segments.append(Segment.open(number, path))
@@ -209,8 +209,10 @@ def _read_and_cut(folder: Path, segments: list[Segment], observer: Observer) -> 
     end = (segments[-1].number, segments[-1].end) if segments else (paths[0][0], 0)
     damage = None
     inos = frozenset(one.ino for one in scan.damaged if has_torn_blob or scan.live.get(one.seq) == one)
-    if inos or end < synced:
-        damage = _keep_damaged(paths, inos, end, synced)
+    # after a bad sector no cut passes for a torn end: the mark may be old, or unreadable too
+    is_cut = end < synced or (has_lost_pages and bool(reason))
+    if inos or is_cut:
+        damage = _keep_damaged(paths, inos, end, synced, is_cut=is_cut)
         observer.error("journal.damaged", kept=str(damage.folder), files=len(inos), is_cut=damage.is_cut)
     if reason and segments:
         observer.warning("journal.cut", segment=str(segments[-1].path), position=end[1], reason=reason)
@@ -291,7 +293,7 @@ def _end_at_torn_blob(segments: list[Segment], scan: _Scan, synced: JournalOffse
 
 
 def _keep_damaged(
-    paths: Sequence[tuple[int, Path]], inos: frozenset[int], end: JournalOffset, synced: JournalOffset
+    paths: Sequence[tuple[int, Path]], inos: frozenset[int], end: JournalOffset, synced: JournalOffset, *, is_cut: bool
 ) -> Damage:
     """Link the segments into a new folder, and copy the one that may be cut at `end`. A recovery that is repeated uses
     the same folder. Raises: Full, Unreachable."""
@@ -301,7 +303,7 @@ def _keep_damaged(
         kept.mkdir(exist_ok=True)
         for number, path in paths:
             target = kept / path.name
-            if number != end[0] or end >= synced:
+            if number != end[0] or not is_cut:
                 with suppress(OSError):  # not every file system has links
                     os.link(path, target)
                 if exists(target):
@@ -314,7 +316,7 @@ def _keep_damaged(
         write_sync_mark(folder, min(end, synced))
     except OSError as error:
         raise disk_failure(error, f"the journal at {folder} is damaged, and cannot be copied") from error
-    return Damage(kept, inos, end < synced)
+    return Damage(kept, inos, is_cut)
 
 
 def _set_aside(paths: Sequence[tuple[int, Path]], reason: str, observer: Observer) -> None:
