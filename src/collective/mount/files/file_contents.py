@@ -220,7 +220,9 @@ class FileContents:
             dirty = self._dirty.get(node.ino)
             more_bytes = size_bytes - (dirty.size_bytes if dirty is not None else node.size_bytes)
             if dirty is not None and more_bytes > 0 > dirty.grown_bytes:  # the quota still counts what was cut off
-                more_bytes = (more_bytes + dirty.grown_bytes) or -1  # a file that was emptied may regain its size
+                more_bytes = max(0, more_bytes + dirty.grown_bytes)
+                if not more_bytes and not dirty.base_limit:
+                    return  # it regains the size that it had when it was emptied, for which the quota was checked
             if await self._rules.check_quota(self._view.store(node.store_id), more_bytes, self.write_back.drop_removed):
                 await self.acquire_lease(node)  # another mount may have taken the lease meanwhile
         if size_bytes > LARGE_BYTES and node.store_id is not None:
