@@ -72,9 +72,11 @@ def test_the_end_of_the_root_is_announced_a_year_ahead_with_who_can_renew_it() -
     assert not list(authority_findings(reader(), {}, {}, 0.0, 400 * DAY))
     (found,) = authority_findings(reader(), {}, {}, 0.0, 300 * DAY)
     assert "in 300 days all homes stop working" in found.message
-    assert "there is no deputy" in found.mend
+    assert "no deputy is there" in found.mend
     (found,) = authority_findings(reader(BOB, signer=BOB), {}, {}, 0.0, 300 * DAY)
     assert "take-over, at the home of alice@media.collective" in found.mend, "the founder keeps the key"
+    (found,) = authority_findings(reader(BOB, signer=BOB), {ALICE: 400 * DAY}, {}, 0.0, 300 * DAY)
+    assert "no deputy is there" in found.mend
 
 
 async def test_no_take_over_from_a_home_that_tells_another_time() -> None:
@@ -87,6 +89,8 @@ async def test_no_take_over_from_a_home_that_tells_another_time() -> None:
     own.catalog.observer = Mock()
     with pytest.raises(Refused, match="clock is 900 days ahead of its clock"):
         await own.check_clock(BOB, peers)
+    own._ask.side_effect, own._ask.return_value = None, False  # a stranger at that address
+    await own.check_clock(BOB, peers)
 
 
 def test_who_must_update_and_until_when() -> None:

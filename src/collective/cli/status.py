@@ -121,9 +121,10 @@ def _cache_line(mount: dict[str, Any], own_domain: str) -> str:
 
 def _authority_line(document: dict[str, Any]) -> str:
     """Who admits members, and until when all goes on without that home."""
-    holders = document.get("may_take_over", document["deputies"])
-    others = [domain for domain in holders if domain != document["admits_members"]]
+    others = [domain for domain in document["deputies"] if domain != document["admits_members"]]
     deputies = ", ".join(map(member_identity, others)) or "none"
+    for founder in set(document.get("may_take_over", ())).difference(others):
+        deputies += f"; the founder {member_identity(founder)} can take over again"
     until = datetime.datetime.fromtimestamp(min(document["certificates"][name] for name in ("member-ca", "root-ca")))
     signer = member_identity(document["admits_members"])
     return f"  {signer} admits members (deputies: {deputies}); without that home certificates end on {until:%Y-%m-%d}"

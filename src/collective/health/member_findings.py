@@ -72,8 +72,9 @@ def authority_findings(
     elif missed_seconds.get(signer, 0.0) >= ROOT_SILENT_SECONDS:
         what = "was silent for a month"
     if what:
-        mend = "there is no deputy, so its owner has to run collective recover; else fetch the files, and found anew"
-        if deputies := " or ".join(map(member_identity, may_take_over(reader))):
+        mend = "no deputy is there, so its owner has to run collective recover; else fetch the files, and found anew"
+        present = (one for one in may_take_over(reader) if missed_seconds.get(one, 0.0) < ROOT_SILENT_SECONDS)
+        if deputies := " or ".join(map(member_identity, present)):
             mend = f"collective federation take-over, at the home of {deputies}"
         yield Finding(
             "warning",

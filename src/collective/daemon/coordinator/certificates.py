@@ -104,8 +104,7 @@ class Certificates:
 
     async def check_clock(self, domain: str, peer_directory: PeerDirectory) -> None:
         """Ask a member for its time now: a wrong clock makes a running home look gone. Raises: Refused."""
-        await self._ask(domain, peer_directory.endpoints(domain))
-        if ahead := self.ahead_seconds.get(domain):
+        if await self._ask(domain, peer_directory.endpoints(domain)) and (ahead := self.ahead_seconds.get(domain)):
             raise Refused(f"{domain} answers, and this machine's clock is {format_skew(ahead)} its clock", SKEW_HINT)
 
     def _has_root_changed(self) -> bool:
@@ -176,7 +175,8 @@ class Certificates:
         if operations:
             self.catalog.writer.publish_root(*operations)
 
-    async def _ask(self, domain: str, endpoints: Iterable[feed_pb2.Endpoint]) -> None:
+    async def _ask(self, domain: str, endpoints: Iterable[feed_pb2.Endpoint]) -> bool:
+        """Whether a home answered that has this one's CA certificate: a stranger may have got that address."""
         places = [parse_host_port(end.lane) for end in endpoints if end.lane and not is_indirect(end)]
         reader = self.catalog.reader
         member = reader.active_members().get(domain)
@@ -190,11 +190,12 @@ class Certificates:
             reply = await ask_first_as_guest(places, question, read, (Unreachable, Corrupt))
         except CollectiveError:
             self.ahead_seconds.pop(domain, None)
-            return
+            return False
         self.compare_clocks(domain, reply.wall_milliseconds)
         answer = reply.current_root_certificate, reply.member_ca_certificate
         with self._logging_failure():
             self._note(await self.catalog.write(lambda: take_authorities(self.directory, *answer)))
+        return bool(reply.member_ca_certificate)
 
     def _note(self, names: Iterable[str]) -> None:
         for name in names:
