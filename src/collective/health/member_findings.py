@@ -72,7 +72,7 @@ def authority_findings(
     elif missed_seconds.get(signer, 0.0) >= ROOT_SILENT_SECONDS:
         what = "was silent for a month"
     if what:
-        mend = "no deputy is there, so its owner has to run collective recover; else fetch the files, and found anew"
+        mend = "no deputy is there; its owner runs collective recover, or you move the files to a new federation"
         present = (one for one in may_take_over(reader) if missed_seconds.get(one, 0.0) < ROOT_SILENT_SECONDS)
         if deputies := " or ".join(map(member_identity, present)):
             mend = f"collective federation take-over, at the home of {deputies}"

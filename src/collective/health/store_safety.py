@@ -224,6 +224,29 @@ def as_said_of_member(refusal: str) -> str:
     return _STORAGE_FULL.sub("its storage is full", refusal)
 
 
+def _why_copies_are_missing(safety: StoreSafety, reasons: Mapping[str, str], *, has_storage: bool, bwlimit: int) -> str:
+    """The cause and its remedy; arguments as for `copy_findings`."""
+    if refusals := "; ".join(f"{member}: {as_said_of_member(reason)}" for member, reason in sorted(reasons.items())):
+        if any(map(_STORAGE_FULL.match, reasons.values())):
+            return (
+                f"{refusals}; ask for more storage there, invite another home, or remove files"
+                " (`collective trash empty`)"
+            )
+        return f"{refusals}; {_MORE_HOSTS}" if any(map(_PLEDGE_FULL.match, reasons.values())) else refusals
+    if safety.files_by_copies.get(0, 0) >= safety.below_target:
+        return "no home that answers is known to hold them, so no copies can be made"
+    if not has_storage:
+        return "this home has no storage for a copy: if this stays, start its coordinator with --storage SIZE"
+    if not any(one.lacking and one.is_live for one in safety.counts.copies):
+        return f"no other home is chosen for them yet; if this stays, {_MORE_HOSTS}"
+    if bwlimit:
+        return (
+            f"copies are being made, at most {format_size(bwlimit)} a second now (--bwlimit, network.bwlimit);"
+            " raise that, or add a member with room if this stays"
+        )
+    return "copies are being made; add a member with room if this stays"
+
+
 def copy_findings(
     safety: StoreSafety,
     reasons: Mapping[str, str],
@@ -239,20 +262,7 @@ def copy_findings(
     store, path = safety.store, safety.path
     too_few = "no copy" if store.replicas == 1 else f"fewer than {store.replicas} copies"
     if safety.below_target:
-        mend = "; ".join(f"{member}: {as_said_of_member(reason)}" for member, reason in sorted(reasons.items()))
-        if any(map(_STORAGE_FULL.match, reasons.values())):
-            mend += "; ask for more storage there, invite another home, or remove files (`collective trash empty`)"
-        elif any(map(_PLEDGE_FULL.match, reasons.values())):
-            mend += f"; {_MORE_HOSTS}"
-        if not mend and safety.files_by_copies.get(0, 0) >= safety.below_target:
-            mend = "no home that answers is known to hold them, so no copies can be made"
-        if not mend and not has_storage:
-            mend = "this home has no storage for a copy: if this stays, start its coordinator with --storage SIZE"
-        if not mend and not any(one.lacking and one.is_live for one in safety.counts.copies):
-            mend = f"no other home is chosen for them yet; if this stays, {_MORE_HOSTS}"
-        if not mend and bwlimit:
-            mend = f"copies are being made, at most {format_size(bwlimit)} a second now (--bwlimit, network.bwlimit)"
-            mend += "; raise that, or add a member with room if this stays"
+        mend = _why_copies_are_missing(safety, reasons, has_storage=has_storage, bwlimit=bwlimit)
         if lost := reasons.keys() & silent_members:
             mend += f"; if a home is gone for good: collective federation remove {min(lost)} at the home that admits"
             mend += " members, and others get its copies"
@@ -263,7 +273,7 @@ def copy_findings(
         yield Finding(
             "warning",
             f"{path}: {_files_have(safety.below_target)} {too_few}",
-            mend or "copies are being made; add a member with room if this stays",
+            mend,
             "copies-missing",
             path,
         )
