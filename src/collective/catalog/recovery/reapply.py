@@ -9,14 +9,12 @@ are never reapplied; a new epoch based before one cancels it.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Mapping
 from copy import deepcopy
 from dataclasses import replace
 from functools import cache, partial
 from itertools import groupby
 from typing import Any, TypeVar
-
-from google.protobuf.json_format import MessageToDict, ParseDict
 
 from collective.catalog.commit.batch import Batch, writer_and_owner
 from collective.catalog.commit.inode_numbers import is_leased
@@ -180,12 +178,18 @@ def _not_outdated(
         if subject is None or _is_withdrawal(operation) or subject not in decided():
             yield operation
         elif isinstance(operation, feed_pb2.MemberOperation) and (changes := decided()[subject]):
-            settings = MessageToDict(operation.datastore)
+            settings = _settings_in(operation)
             for before, after in changes:
                 _apply_difference(settings, before, after)
             yield feed_pb2.MemberOperation(
-                id=operation.id, datastore=ParseDict(settings, feed_pb2.DataStoreDefinition())
+                id=operation.id, datastore=feed_pb2.DataStoreDefinition(**settings)
             )
+
+
+def _settings_in(operation: feed_pb2.RootOperation | feed_pb2.MemberOperation) -> Settings:
+    """Empty unless it defines a DataStore."""
+    fields = operation.datastore.ListFields() if isinstance(operation, feed_pb2.MemberOperation) else ()
+    return {field.name: dict(value) if isinstance(value, Mapping) else value for field, value in fields}
 
 
 def _apply_difference(settings: Settings, before: Settings, after: Settings) -> None:
@@ -261,7 +265,7 @@ def _decided_since(writer: FeedWriter, kind: str, entry: ParsedEntry) -> dict[Su
                 if ("words", words_key) in decided:
                     continue
                 decided["words", words_key] = []
-            before, settings[subject] = settings.get(subject, {}), MessageToDict(operation).get("datastore", {})
+            before, settings[subject] = settings.get(subject, {}), _settings_in(operation)
             if is_since and not is_earlier.get(operation.id.random):
                 decided.setdefault(subject, []).append((before, settings[subject]))
                 if not settings[subject] or operation.id.random in is_earlier:
