@@ -58,8 +58,9 @@ def _replace(path: Path) -> int:
                 bad = _copy_pages(source, copy, pages := range(0, size_bytes, PAGE_BYTES))
                 if len(bad) > MOST_BAD_PAGES or 2 * len(bad) > len(pages):
                     raise OSError(errno.EIO, os.strerror(errno.EIO), str(path))
-                time.sleep(PAUSE_SECONDS if bad else 0)
-                bad = _copy_pages(source, copy, bad)
+                if bad:
+                    time.sleep(PAUSE_SECONDS)
+                    bad = _copy_pages(source, copy, bad)
             if bad:
                 _keep_original(path)
             copy_path.replace(path)
