@@ -11,7 +11,6 @@ import random
 from pathlib import Path
 
 import pytest
-from support.poor_machine import needs_io_flags
 
 from collective.chunks.chunk_file import (
     BLOCK_BYTES,
@@ -52,7 +51,6 @@ def memory_for(size_bytes: int) -> memoryview:
 
 @pytest.mark.parametrize("offset", [0, 1, 65_552, BLOCK_BYTES - 1, BLOCK_BYTES, SIZE_BYTES - DIRECT_BYTES])
 @pytest.mark.parametrize("size_bytes", [1, DIRECT_BYTES - 1, DIRECT_BYTES, DIRECT_BYTES + 1])
-@needs_io_flags
 def test_every_run_comes_whole_from_wherever_it_lies(path: Path, content: bytes, offset: int, size_bytes: int) -> None:
     size_bytes = min(size_bytes, SIZE_BYTES - offset)
     expected = content[offset : offset + size_bytes]
@@ -87,7 +85,6 @@ def test_a_long_read_leaves_the_page_cache_alone(path: Path, content: bytes) -> 
     assert cached_bytes(path) < DIRECT_BYTES / 2, "the kernel read around the block that was tried first"
 
 
-@needs_io_flags
 def test_what_was_just_written_is_read_from_the_page_cache(path: Path, content: bytes) -> None:
     assert OpenFile(path, SIZE_BYTES).read_cached(memory_for(SIZE_BYTES), 0, SIZE_BYTES) == content
 

@@ -14,7 +14,6 @@ from pathlib import Path
 from unittest.mock import DEFAULT, patch
 
 import pytest
-from support.poor_machine import needs_io_flags
 
 from collective.chunks import ChunkStore, EncryptedChunk, derive_chunk_key, encrypt_chunk, hash_segments
 from collective.chunks.chunk_file import read_trailer
@@ -454,7 +453,6 @@ async def test_reading_works_from_threads_without_an_event_loop_while_chunks_com
     assert wrong == []
 
 
-@needs_io_flags
 async def test_a_cached_read_is_the_same_or_says_no(tmp_path: Path) -> None:
     """What is in the page cache comes at once and right; otherwise the answer is no."""
     store = ChunkStore.open(tmp_path / "disk", capacity_bytes=1 << 30)

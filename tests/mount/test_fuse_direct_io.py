@@ -15,7 +15,7 @@ from random import Random
 
 import pytest
 from served_mount import away, serving
-from support.poor_machine import needs_io_flags, unavailable
+from support.poor_machine import unavailable
 
 from collective.core.sizes import MIB
 from collective.mount.kernel.direct_io import LEAST_KERNEL, kernel_version
@@ -59,7 +59,6 @@ async def test_only_what_is_just_written_stays_out_of_the_page_cache(media: Path
 
 
 @pytest.mark.parametrize("flags", [NEW, NEW | os.O_DSYNC, NEW | os.O_SYNC, os.O_RDWR | os.O_CREAT])
-@needs_io_flags
 async def test_a_write_that_asks_to_be_synced_is_synced_once(need_fuse: None, tmp_path: Path, flags: int) -> None:
     """Past the cache the kernel leaves that to the mount; an NFS server writes so."""
 
@@ -70,8 +69,10 @@ async def test_a_write_that_asks_to_be_synced_is_synced_once(need_fuse: None, tm
             os.write(file, b"one")
             before = len(syncs.read_text())
             assert before == bool(flags & os.O_DSYNC)
-            for count, asked in enumerate((os.RWF_DSYNC, os.RWF_SYNC), 1):
-                os.pwritev(file, [b"two"], 3 * count, asked)
+            for count, asked in enumerate((2, 4), 1):  # RWF_DSYNC and RWF_SYNC, which conda's Python lacks
+                data = ctypes.create_string_buffer(b"two")
+                vector = (ctypes.c_size_t * 2)(ctypes.addressof(data), 3)
+                assert ctypes.CDLL(None).pwritev2(file, vector, 1, ctypes.c_long(3 * count), asked) == 3
                 assert len(syncs.read_text()) == before + count
         finally:
             os.close(file)

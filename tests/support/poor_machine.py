@@ -7,8 +7,6 @@ from pathlib import Path
 
 import pytest
 
-needs_io_flags = pytest.mark.skipif(not hasattr(os, "RWF_NOWAIT"), reason="this Python was built without preadv2(2)")
-
 
 def unavailable(reason: str) -> None:
     """Skip where a machine cannot run the test; a machine that must is not let off."""

@@ -28,6 +28,7 @@ from collective.chunks.encryption import HASH_BYTES, hash_segments, verify_hashe
 from collective.core.errors import Corrupt
 from collective.core.layout import ENCRYPTED_SEGMENT_BYTES
 from collective.core.sizes import KIB, MIB
+from collective.core.system_calls import read_if_cached
 
 TRAILER_VERSION = b"\x01"
 SLEEP_SECONDS = 0.00005  # it takes about as much again until the kernel wakes the thread
@@ -220,12 +221,7 @@ class OpenFile:
 
     def is_there(self, out: memoryview, offset: int) -> bool:
         """Fill `out` if all of it lies in the page cache."""
-        if not hasattr(os, "RWF_NOWAIT"):  # a Python built for an old C library
-            return False
-        try:
-            return os.preadv(self.descriptor, [out], offset, os.RWF_NOWAIT) == len(out)
-        except OSError:
-            return False  # not cached, or a file system that cannot tell: the disk is asked
+        return not out or read_if_cached(self.descriptor, out, offset)
 
     def read(self, memory: memoryview, offset: int, size_bytes: int) -> memoryview:
         """The bytes in `memory`, from the disk. Raises: BrokenFileError, OSError."""
