@@ -1,4 +1,4 @@
-"""Imported first by each benchmark: whichever Python it was started with, it goes on in the checkout's environment.
+"""Imported first by each benchmark: it goes on in the checkout's environment.
 
 That is the one of `bin/test`, made on first use. Child processes find the checkout's code too.
 """

@@ -17,36 +17,32 @@ step() {
   printf '%s s\n' "$((SECONDS - start))" >&2
 }
 
-# Python 3.11 or newer, the distribution's before any other: pyenv compiles without optimisation, and then creating small
-# files takes twice as long. Who may not install packages gets one that needs none, if there is one.
+# Python 3.15 or newer, the system's before any other: pyenv compiles without optimisation, and then creating small files
+# takes twice as long. Who may not install packages gets one that needs none, if there is one.
 find_python() {
-  local candidate
-  for candidate in /usr/bin/python3 python3 python3.14 python3.13 python3.12 python3.11; do
-    if usable_python "$candidate" && { can_install || [ -z "$(missing_modules "$candidate")" ]; }; then
-      command -v "$candidate"
-      return 0
-    fi
+  local candidate incomplete=
+  for candidate in /usr/bin/python3 /usr/bin/python3.15 /usr/local/bin/python3.15 python3 python3.15; do
+    usable_python "$candidate" || continue
+    if can_install || [ -z "$(missing_modules "$candidate")" ]; then command -v "$candidate"; return 0; fi
+    incomplete=${incomplete:-$candidate}
   done
-  for candidate in /usr/bin/python3 python3; do
-    if usable_python "$candidate"; then command -v "$candidate"; return 0; fi
-  done
-  install_packages python3 python3-venv || return 1
-  if usable_python /usr/bin/python3; then echo /usr/bin/python3; return 0; fi
-  say "Python 3.11 or newer is needed; this machine's python3 is older. Debian 12 and Ubuntu 24.04 have it."
+  if [ -n "$incomplete" ]; then command -v "$incomplete"; return 0; fi
+  say "Python 3.15 or newer is needed, and neither python3 nor python3.15 in PATH is one"
+  say "install it from your distribution or conda-forge, or with: uv python install 3.15"
   return 1
 }
 
 usable_python() {
-  command -v "$1" >/dev/null 2>&1 && "$1" -c 'import sys; raise SystemExit(sys.version_info < (3, 11))' 2>/dev/null
+  command -v "$1" >/dev/null 2>&1 && "$1" -c 'import sys; raise SystemExit(sys.version_info < (3, 15))' 2>/dev/null
 }
 
 can_install() { [ "$(id -u)" = 0 ] && command -v apt-get >/dev/null 2>&1; }
 
 # What Debian splits off from Python, and this one lacks.
 missing_modules() {
-  "$1" -c 'import venv, ensurepip' 2>/dev/null || printf 'python3-venv '
+  "$1" -c 'import venv, ensurepip' 2>/dev/null || printf 'python3.15-venv '
   "$1" -c 'import os, sysconfig; raise SystemExit(not os.path.exists(sysconfig.get_paths()["include"] + "/Python.h"))' \
-    2>/dev/null || printf 'python3-dev '
+    2>/dev/null || printf 'python3.15-dev '
 }
 
 # The Debian packages that this machine lacks: a compiler and FUSE's headers for pyfuse3, fusermount3 for the mount.

@@ -1,15 +1,15 @@
 # The program in a container: docker build -t collective -f deploy/Dockerfile .
-FROM debian:12-slim AS build
+FROM python:3.15-slim AS build
 RUN apt-get update && apt-get install -y --no-install-recommends \
-      gcc libc6-dev libfuse3-dev pkg-config python3-dev python3-venv
+      gcc libc6-dev libfuse3-dev pkg-config
 RUN python3 -m venv /opt/collective
 COPY requirements.lock /source/
 RUN /opt/collective/bin/pip install --no-cache-dir --require-hashes -r /source/requirements.lock
 COPY . /source
 RUN /opt/collective/bin/pip install --no-cache-dir --no-deps /source
 
-FROM debian:12-slim
-RUN apt-get update && apt-get install -y --no-install-recommends ca-certificates fuse3 python3 \
+FROM python:3.15-slim
+RUN apt-get update && apt-get install -y --no-install-recommends ca-certificates fuse3 \
       && rm -rf /var/lib/apt/lists/*
 COPY --from=build /opt/collective /opt/collective
 ENV PATH=/opt/collective/bin:/usr/sbin:/usr/bin:/sbin:/bin COLLECTIVE_HOME=/configs STORAGE_PATH=/storage COLLECTIVE_CONTAINER=1

@@ -103,7 +103,7 @@ def test_a_mount_does_not_resume_it_as_empty(home: HomeFolder) -> None:
 
 
 def test_status_does_without_the_records_of_mounts(home: HomeFolder, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(Path, "glob", Mock(side_effect=OSError(errno.EIO, "")))  # as in Python 3.11
+    monkeypatch.setattr(Path, "glob", Mock(side_effect=OSError(errno.EIO, "")))
     assert (home.read_mounts(), home.unserved_mounts()) == ([], {})
 
 

@@ -67,7 +67,7 @@ def test_the_recipe_starts_a_coordinator() -> None:
 
 
 def test_the_image_has_certificate_authorities() -> None:
-    """Alerts and object stores need them. Debian's image has none, and its python3 only recommends them."""
+    """Alerts and object stores need them."""
     last_stage = (DEPLOY / "Dockerfile").read_text().rpartition("\nFROM ")[2]
     assert "ca-certificates" in last_stage.split()
 

@@ -34,6 +34,13 @@ def test_the_distributions_python_is_preferred(who: str, chosen: str, tmp_path: 
     assert done.stdout.strip() == (str(own) if chosen == "own" else chosen)
 
 
+def test_without_a_recent_python_the_remedy_is_named() -> None:
+    words = '. "$1"; usable_python() { false; }; find_python'
+    done = subprocess.run(["bash", "-c", words, "bash", SCRIPT], capture_output=True, text=True, check=False)
+    assert (done.returncode, done.stdout) == (1, "")
+    assert "uv python install 3.15" in done.stderr
+
+
 MADE = """
 set -eu
 top=$2

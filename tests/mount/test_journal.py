@@ -8,7 +8,7 @@ import os
 import shutil
 import threading
 import tracemalloc
-from collections.abc import Iterator, Sequence
+from collections.abc import Buffer, Iterator, Sequence
 from pathlib import Path
 
 import pytest
@@ -16,7 +16,6 @@ from hypothesis import given
 from hypothesis import strategies as st
 from replay_world import end_segment
 from support.laws import law, some_sizes
-from typing_extensions import Buffer
 
 from collective.core.errors import Full, NotFound, Unreachable
 from collective.core.observe import SILENT

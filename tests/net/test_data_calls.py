@@ -7,10 +7,9 @@ import asyncio
 import errno
 import os
 import tracemalloc
-from collections.abc import Callable, Sequence
+from collections.abc import Buffer, Callable, Sequence
 
 import pytest
-from typing_extensions import Buffer
 
 from collective.core.disk_errors import disk_error
 from collective.core.errors import (

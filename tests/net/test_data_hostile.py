@@ -7,12 +7,11 @@ import contextlib
 import os
 import socket
 import ssl
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Buffer, Callable, Sequence
 
 import pytest
 from cryptography.hazmat.primitives.serialization import Encoding
 from net.conftest import revoke
-from typing_extensions import Buffer
 
 from collective.core.errors import Full, Refused, Unreachable
 from collective.core.sizes import MIB

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-import shutil
 import subprocess
 import sys
 from pathlib import Path
@@ -17,7 +16,7 @@ TOP = Path(__file__).resolve().parents[2]
 def test_a_benchmark_starts(name: str, tmp_path: Path) -> None:
     """With the machine's Python, from another folder, with no variable that says where the code is."""
     environment = {key: value for key, value in os.environ.items() if key not in ("PYTHONPATH", "VIRTUAL_ENV")}
-    python = shutil.which("python3", path="/usr/local/bin:/usr/bin:/bin") or "python3"
+    python = Path(sys.executable).resolve()
     done = subprocess.run(
         [python, TOP / "benchmarks" / f"{name}.py", "--help"],
         cwd=tmp_path,

@@ -1,9 +1,8 @@
-"""Makes one path fail, also for root, with a `pathlib` that hides as many errors as that of Python 3.14."""
+"""Makes one path fail, also for root."""
 
 from __future__ import annotations
 
 import errno
-import glob
 import io
 import os
 from collections.abc import Callable, Iterator
@@ -28,9 +27,4 @@ def unreadable(path: Path, number: int = errno.EIO, *, has_status: bool = False)
         for name in "listdir", "scandir", *(() if has_status else ("stat", "lstat")):
             patch.setattr(os, name, partial(call, getattr(os, name)))
         patch.setattr(io, "open", partial(call, io.open))
-        patch.setattr(Path, "exists", os.path.exists)
-        patch.setattr(Path, "is_dir", os.path.isdir)
-        patch.setattr(Path, "is_file", os.path.isfile)
-        patch.setattr(Path, "is_symlink", os.path.islink)
-        patch.setattr(Path, "glob", lambda self, pattern: map(Path, glob.glob(f"{self}/{pattern}")))
         yield

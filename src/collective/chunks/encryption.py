@@ -16,13 +16,13 @@ key cannot forge. The last mark makes truncation at a segment boundary visible (
 from __future__ import annotations
 
 import struct
+from collections.abc import Buffer
 from dataclasses import dataclass
 from typing import TypeAlias
 
 from blake3 import blake3
 from cryptography.exceptions import InvalidTag
 from cryptography.hazmat.primitives.ciphers.aead import AESGCM, ChaCha20Poly1305
-from typing_extensions import Buffer
 
 from collective.core.errors import Corrupt, NotFound
 from collective.core.layout import (

@@ -12,12 +12,10 @@ import asyncio
 import contextlib
 import threading
 import time
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Buffer, Iterable, Iterator, Sequence
 from concurrent.futures import Future
 from functools import partial
 from pathlib import Path
-
-from typing_extensions import Buffer
 
 from collective.chunks.backend import (
     FILE_GONE,

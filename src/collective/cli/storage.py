@@ -185,7 +185,7 @@ def df() -> None:
     nodes = [node for node in document["nodes"] if node["answers"]]
     shared = document.get("pledges")  # a coordinator of an older version says nothing of them
     print_result({"nodes": nodes, "datastores": stores, "pledges": shared, "returning_space": returning})
-    rows = [("", "size", "used", "free")]
+    rows: list[tuple[str, ...]] = [("", "size", "used", "free")]
     for node in nodes:
         sizes = node["capacity_bytes"], node["used_bytes"], node["free_bytes"]
         rows.append((node["address"].partition("@")[0], *map(format_size, sizes)))

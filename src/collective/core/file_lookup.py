@@ -1,7 +1,7 @@
 """Look-ups that tell a missing file from one that cannot be read.
 
-`Path.glob` takes a folder that it may not list for empty, and from Python 3.12 on also one that fails.
-`os.path.exists` answers False after any error, as do `Path.exists`, `is_dir` and `is_file` from Python 3.14 on.
+`Path.glob` takes a folder that it may not list, or that fails, for empty.
+`os.path.exists` answers False after any error, as do `Path.exists`, `is_dir` and `is_file`.
 """
 
 from __future__ import annotations

@@ -25,8 +25,7 @@ async def end_all(tasks: list[asyncio.Task[T]]) -> None:
 
 
 async def run_all(works: Iterable[Coroutine[Any, Any, T]]) -> list[T]:
-    """Run them at once. Raises: the first failure, after the others have ended. Not a TaskGroup: before Python 3.13 a
-    failure in one hides that its caller was cancelled (gh-116720)."""
+    """Run them at once. Raises: the first failure, after the others have ended. A TaskGroup would raise a group."""
     caller = asyncio.current_task()
     assert caller is not None
     cancelled = caller.cancelling()

@@ -2,12 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Mapping, Sequence
+from collections.abc import Awaitable, Buffer, Callable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, ClassVar, Generic, TypeVar
 
 from google.protobuf.message import Message
-from typing_extensions import Buffer
 
 from collective.net.decoding import decoded
 from collective.wire import admission_pb2, control_pb2, gossip_pb2, lane_pb2, submit_pb2

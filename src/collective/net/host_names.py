@@ -87,7 +87,7 @@ class HostNames:
 
 
 async def result_of(lookup: asyncio.Task[list[str]]) -> list[str]:
-    """Await a lookup without cancelling it. `asyncio.shield` logs its later failure, since Python 3.14."""
+    """Await a lookup without cancelling it. `asyncio.shield` would log its later failure."""
     await asyncio.wait([lookup])
     return lookup.result()
 

@@ -8,13 +8,11 @@ these tables.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Buffer, Callable, Mapping, Sequence
 from dataclasses import dataclass
 from enum import Flag, auto
 from functools import lru_cache
 from typing import Any, NamedTuple
-
-from typing_extensions import Buffer
 
 from collective.core.errors import Misconfigured, Refused
 from collective.identity import ComponentKind, PeerIdentity

@@ -11,7 +11,6 @@ import errno
 import os
 import socket
 import ssl
-import sys
 from collections.abc import Callable, Sequence
 from typing import Any, cast
 
@@ -66,7 +65,7 @@ def _context(protocol: int, credentials: Credentials) -> ssl.SSLContext:
     context.sslobject_class = _QuickObject
     context.minimum_version = ssl.TLSVersion.TLSv1_3
     context.options |= ssl.OP_NO_TICKET | ssl.OP_NO_RENEGOTIATION | ssl.OP_NO_COMPRESSION
-    if sys.version_info >= (3, 15) and lacks_aes():  # before, Python has no way to order the suites of TLS 1.3
+    if lacks_aes():
         context.set_ciphersuites("TLS_CHACHA20_POLY1305_SHA256:TLS_AES_256_GCM_SHA384:TLS_AES_128_GCM_SHA256")
     context.load_verify_locations(cadata=credentials.root_pem.decode("ascii"))
     _load_chain(context, credentials)
@@ -111,12 +110,7 @@ def peer_chain(ssl_object: ssl.SSLObject) -> Chain | None:
     """The peer's leaf and the intermediates it sent, or None when it showed no certificate. Raises: Refused."""
     if ssl_object.getpeercert(binary_form=True) is None:
         return None
-    public: Callable[[], Sequence[bytes]] | None = getattr(ssl_object, "get_unverified_chain", None)
-    if public is not None:  # Python 3.13 and later
-        ders = list(public())
-    else:
-        inner: Any = ssl_object._sslobj  # type: ignore[attr-defined]
-        ders = [ssl.PEM_cert_to_DER_cert(entry.public_bytes()) for entry in inner.get_unverified_chain()]
+    ders = ssl_object.get_unverified_chain()
     try:
         leaf, *intermediates = (parse_certificate(der, "a certificate of the peer") for der in ders)
     except Corrupt as error:

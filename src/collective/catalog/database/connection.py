@@ -104,7 +104,7 @@ class Database:
     def close(self) -> None:
         """Close every thread's connection. Queries under way are interrupted and fail, as do later ones.
 
-        Each is waited for: Python 3.11's sqlite3 crashes when a connection is closed during its query.
+        Each is waited for: sqlite3 may crash when a connection is closed during its query.
         """
         self._index_header = None  # SQLite may truncate the file now
         with self._readers_lock:

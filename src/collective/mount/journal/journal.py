@@ -17,14 +17,12 @@ few live records that prevent this to the newest segment (`live_records`).
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Buffer, Callable, Iterable, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import suppress
 from functools import cached_property
 from pathlib import Path
 from typing import TypeVar
-
-from typing_extensions import Buffer
 
 from collective.core.errors import CollectiveError, Full
 from collective.core.full_seconds import IdleBackoff
@@ -447,15 +445,19 @@ class Journal:
 
     async def _in_thread(self, segments: set[Segment], function: Callable[[], T]) -> T:
         """Run the function in a thread; the segments stay open until it ends, even when the caller gave up."""
-        loop = asyncio.get_running_loop()
-        for segment in segments:
+        loop, pinned = asyncio.get_running_loop(), set(segments)
+        for segment in pinned:
             segment.pins += 1
 
         def unpin() -> None:
-            for segment in segments:
-                segment.pins -= 1
+            while pinned:
+                pinned.pop().pins -= 1
             self._drop_settled()
 
         running: Future[T] = self._executor.submit(function)
         running.add_done_callback(lambda _: loop.call_soon_threadsafe(unpin))
-        return await asyncio.wrap_future(running)
+        try:
+            return await asyncio.wrap_future(running)
+        finally:
+            if pinned and running.done():  # a thread that was quick is awaited without a turn of the loop
+                unpin()

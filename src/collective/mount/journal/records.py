@@ -10,13 +10,12 @@ comes only when it is filled, and carries the data's own checksum.
 from __future__ import annotations
 
 import struct
-from collections.abc import Sequence
+from collections.abc import Buffer, Sequence
 from enum import IntEnum
 from typing import NamedTuple
 
 from blake3 import blake3
 from google.protobuf.message import DecodeError
-from typing_extensions import Buffer
 
 from collective.core.errors import Corrupt
 from collective.wire import feed_pb2, submit_pb2

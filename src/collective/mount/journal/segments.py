@@ -10,12 +10,10 @@ from __future__ import annotations
 
 import os
 import struct
-from collections.abc import Iterator, Sequence
+from collections.abc import Buffer, Iterator, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
-
-from typing_extensions import Buffer
 
 from collective.core.disk_errors import disk_error
 from collective.core.errors import CollectiveError, Corrupt, Full, Unreachable

@@ -43,7 +43,7 @@ class Interrupts:
 
     @cached_property
     def _loop(self) -> asyncio.AbstractEventLoop:
-        return asyncio.get_running_loop()  # to find it is a system call in Python 3.11
+        return asyncio.get_running_loop()
 
     async def watch(self, handle: int, size_bytes: int, read: Awaitable[T]) -> T:
         """What `read` returns. Raises: OSError (EINTR)."""

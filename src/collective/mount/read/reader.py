@@ -45,7 +45,7 @@ class ContentReader:
         self.sources = sources
         self.statistics = ReadStatistics()
         self._allowed: dict[bytes, float] = {}  # store -> when the right was seen last
-        self._now = asyncio.get_running_loop().time  # to find the loop is a system call in Python 3.11
+        self._now = asyncio.get_running_loop().time
         self._settings = settings
         self._observer = observer
         self._cache = SlotCache(settings.cache_size_bytes)

@@ -17,11 +17,9 @@ Frames are not interleaved: a small call waits behind a large body, 67 ms for 8 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Buffer, Callable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import cast
-
-from typing_extensions import Buffer
 
 from collective.core.buffers import BufferPool
 from collective.core.clock import Clock

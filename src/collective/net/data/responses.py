@@ -12,13 +12,12 @@ from __future__ import annotations
 import asyncio
 import math
 import mmap
-from collections.abc import Awaitable, Callable, Mapping, Sequence
+from collections.abc import Awaitable, Buffer, Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from google.protobuf.message import DecodeError
-from typing_extensions import Buffer
 
 from collective.core.buffers import BufferPool
 from collective.core.disk_errors import unexpected_error

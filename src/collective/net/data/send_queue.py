@@ -8,9 +8,7 @@ frame that has not begun is taken back, and of one that has begun the rest is co
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Callable, Sequence
-
-from typing_extensions import Buffer
+from collections.abc import Buffer, Callable, Sequence
 
 from collective.core.sizes import KIB
 from collective.core.versions import DATA_PROTOCOL

@@ -4,11 +4,10 @@ from __future__ import annotations
 
 import contextlib
 from collections import Counter
-from collections.abc import AsyncGenerator, Mapping, Sequence
+from collections.abc import AsyncGenerator, Buffer, Mapping, Sequence
 from typing import Any
 
 from google.protobuf.message import Message
-from typing_extensions import Buffer
 
 from collective.core.errors import CollectiveError
 from collective.net.calls import PEER_METHODS, PeerMethod

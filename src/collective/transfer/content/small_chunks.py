@@ -2,10 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Buffer, Iterable, Iterator, Mapping, Sequence
 from operator import itemgetter
-
-from typing_extensions import Buffer
 
 from collective.core.errors import Corrupt
 from collective.core.sizes import KIB, MIB, by_size

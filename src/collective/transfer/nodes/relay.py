@@ -15,12 +15,10 @@ from __future__ import annotations
 
 import asyncio
 from collections import defaultdict
-from collections.abc import AsyncIterator, Callable, Mapping, Sequence
+from collections.abc import AsyncIterator, Buffer, Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import partial
 from typing import NamedTuple
-
-from typing_extensions import Buffer
 
 from collective.chunks import DiskReader, read_buffer_bytes
 from collective.chunks.encryption import run_bytes

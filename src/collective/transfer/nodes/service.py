@@ -9,13 +9,12 @@ from __future__ import annotations
 import asyncio
 import itertools
 import os
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Buffer, Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import partial
 
 from google.protobuf.message import DecodeError, Message
-from typing_extensions import Buffer
 
 from collective.chunks import ChunkStore, chunk_id, hash_segments, read_buffer_bytes
 from collective.chunks.encryption import run_bytes

@@ -10,11 +10,10 @@ with a raised policy epoch, and with the connection.
 from __future__ import annotations
 
 import itertools
-from collections.abc import Sequence
+from collections.abc import Buffer, Sequence
 from dataclasses import dataclass, field
 
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PublicKey
-from typing_extensions import Buffer
 
 from collective.chunks import compute_layout_hash, page_name
 from collective.core.bounded_map import BoundedMap
