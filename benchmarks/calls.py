@@ -5,8 +5,6 @@ python benchmarks/calls.py [--rounds 5] [--calls 500]
 A client of a third home pings them, one call after the other; they take turns in each round. All run on this machine.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import tempfile

@@ -1,7 +1,5 @@
 """Who is compared: each serves one folder over an encrypted connection on loopback and mounts it, cold, on demand."""
 
-from __future__ import annotations
-
 import getpass
 import os
 import shutil

@@ -7,8 +7,6 @@ and what is told is how many copies a second arrive there. With all of them ther
 collection that is grown already.
 """
 
-from __future__ import annotations
-
 import argparse
 import os
 import shutil

@@ -8,8 +8,6 @@ player does, and the writer thread for one every ten. Told: seconds and CPU seco
 search, the share of a processor meanwhile and of a day, memory above what the catalogue takes, the longest waits.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import json

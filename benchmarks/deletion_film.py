@@ -8,8 +8,6 @@ later. Told for each: blocks of 1 MiB that came after they should be shown, the 
 home's processes used of a processor.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import os

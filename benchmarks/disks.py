@@ -7,8 +7,6 @@ as many nodes and the same fault, 40 ms away; a step ends when he has his copies
 Needs root and nftables.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import os

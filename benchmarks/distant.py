@@ -7,8 +7,6 @@ the one, bob's in the other. Both mount afresh for each round, in turns, and rea
 Needs root, sshfs, an ssh server and nftables.
 """
 
-from __future__ import annotations
-
 import argparse
 import os
 import random

@@ -7,8 +7,6 @@ Then alice loses her disk, and fetches what bob has pinned. The time of the repa
 coordinator's start. Needs root and nftables.
 """
 
-from __future__ import annotations
-
 import argparse
 import os
 import shutil

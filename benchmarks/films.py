@@ -8,8 +8,6 @@ film that nobody opened there before, the first one after a jump, and that of a 
 Then ffprobe looks at many films, twice; strace counts what it reads. Needs root, ffmpeg, mpv, strace and nftables.
 """
 
-from __future__ import annotations
-
 import argparse
 import contextlib
 import json

@@ -6,8 +6,6 @@ One process, real keys, signatures and databases; the network is left out. A row
 folder of 1,000: an inode, a name and an absorbed id.
 """
 
-from __future__ import annotations
-
 import argparse
 import os
 import random

@@ -1,7 +1,5 @@
 """GlusterFS as a peer of the benchmarks."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import subprocess

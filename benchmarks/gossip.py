@@ -8,8 +8,6 @@ simulated minute in which nothing is written. Signatures are stand-ins of 32 byt
 ones.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import math

@@ -6,8 +6,6 @@ One process and no network: the catalogue of an owner with so many files. Told: 
 copies, at first and after so many new files.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import os

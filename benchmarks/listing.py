@@ -5,8 +5,6 @@
 `ls -f` and `ls -l` of a mount that was just made, and again. The film is read at 25 Mbit/s, two seconds ahead.
 """
 
-from __future__ import annotations
-
 import argparse
 import shutil
 import subprocess

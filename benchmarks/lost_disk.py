@@ -6,8 +6,6 @@ With `--machine` the database is lost too, and the home is recovered from its tw
 coordinator's start. Needs root and nftables.
 """
 
-from __future__ import annotations
-
 import argparse
 import os
 import shutil

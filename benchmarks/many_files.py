@@ -4,8 +4,6 @@ The files are written by the catalogue itself: versions of one chunk each, the f
 enough to go. Making them goes on where it was interrupted.
 """
 
-from __future__ import annotations
-
 import multiprocessing
 import os
 import shutil

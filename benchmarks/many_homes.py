@@ -6,8 +6,6 @@ It prints CPU time, disk writes and traffic of coordinator and node, at the firs
 an idle second, and beyond that for one `status`, dashboard and saved file of the first home. Needs root and curl.
 """
 
-from __future__ import annotations
-
 import argparse
 import os
 import re

@@ -1,7 +1,5 @@
 """What is measured of one contender's fresh mount, once; and the source files for it."""
 
-from __future__ import annotations
-
 import hashlib
 import os
 import random

@@ -1,7 +1,5 @@
 """2 GiB through put, mount read and get between two members: hashes, speeds and each process's peak memory."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 from os import getpid
 from pathlib import Path

@@ -10,8 +10,6 @@ command asks of the member meanwhile; each process's longest hold of its loop; l
 and after.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import json
@@ -161,7 +159,7 @@ def has_all(home: Home, rows: int) -> bool:
     try:
         last = rows - 1
         reader.tree.resolve(b"/media/folder-%06d/file-%04d.nfo" % (last // FOLDER_FILES, last % FOLDER_FILES))
-    except (NotFound, Refused):
+    except NotFound, Refused:
         return False
     finally:
         reader.close()

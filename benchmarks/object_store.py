@@ -5,8 +5,6 @@
 Writing is `put`; reading and ten films at 80 Mbit/s each go through a mount of that home, with nothing cached.
 """
 
-from __future__ import annotations
-
 import argparse
 import os
 import shutil

@@ -7,8 +7,6 @@ settle. It prints each home's share of one core, the bytes that it logs, the pea
 how long the homes take to have two copies of each file once the outage is over.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import os

@@ -1,7 +1,5 @@
 """What processes cost: CPU seconds of whole trees, peak memory, and the page cache emptied between runs."""
 
-from __future__ import annotations
-
 import ctypes
 import os
 import threading
@@ -62,7 +60,7 @@ def peak_bytes(pid: int) -> int:
         for line in Path(f"/proc/{pid}/status").read_text().splitlines():
             if line.startswith("VmHWM:"):
                 return int(line.split()[1]) * 1024
-    except (FileNotFoundError, ProcessLookupError):
+    except FileNotFoundError, ProcessLookupError:
         return 0
     return 0
 
@@ -71,7 +69,7 @@ def command_name(pid: int) -> str:
     """What the process does, short: `alice: collective node`, `bob: collective mount`, `sshd`, …"""
     try:
         words = Path(f"/proc/{pid}/cmdline").read_bytes().decode(errors="replace").rstrip("\0").split("\0")
-    except (FileNotFoundError, ProcessLookupError):
+    except FileNotFoundError, ProcessLookupError:
         return "gone"
     if "--home" in words:
         at = words.index("--home")
@@ -110,6 +108,6 @@ def _stat(pid: int) -> list[str]:
     """The fields after the name: state, parent, … ; empty when the process is gone or a zombie."""
     try:
         fields = Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()
-    except (FileNotFoundError, ProcessLookupError):
+    except FileNotFoundError, ProcessLookupError:
         return []
     return [] if fields[0] == "Z" else fields

@@ -1,7 +1,5 @@
 """A small server: some processes may together use only a part of one processor core, and so much memory."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterable
 from contextlib import suppress

@@ -7,8 +7,6 @@ Contenders take turns within each round, so that a busy moment of the machine hi
 of the rounds. Before each turn the contender is mounted afresh and every cache is dropped.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import platform

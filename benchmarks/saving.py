@@ -7,8 +7,6 @@ alice saves in her mount, as fast as it lets her. bob follows the DataStore and 
 `--at-friend` it is his. `--delay` puts a line of 50 Mbit/s between them, which needs root and nftables.
 """
 
-from __future__ import annotations
-
 import argparse
 import os
 import sqlite3

@@ -16,8 +16,6 @@ It prints the blocks of 1 MiB that came after they should be shown, the longest 
 the wake-ups of alice's processes, and the most memory that each had. At the end, how many processes the kernel killed.
 """
 
-from __future__ import annotations
-
 import argparse
 import itertools
 import json

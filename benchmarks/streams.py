@@ -4,8 +4,6 @@ Each player keeps two seconds of film in memory, as players do: it begins when i
 1 MiB for each that was shown. A block is late when it is there only after it should be shown.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import statistics

@@ -6,8 +6,6 @@ bob reads alice's folder, and hosts her copies. Each time is given with the shar
 and with how many bytes passed for each of theirs. Needs root and nftables.
 """
 
-from __future__ import annotations
-
 import argparse
 import os
 import shutil

@@ -7,8 +7,6 @@ prints the share of a core that her processes and those of one friend use, idle 
 how long it takes until the friend's database has them.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import os

@@ -6,8 +6,6 @@ alice owns the film, carol has the second copy, and bob reads it with `cat` in a
 names the Mbit/s from alice, from carol, and of bob's own line (0: no limit). Needs root and nftables.
 """
 
-from __future__ import annotations
-
 import argparse
 import math
 import os

@@ -8,8 +8,6 @@ With --film, a host also plays a minute of film from the owner, from the first f
 With --beside, it prints instead how long files of other DataStores wait for their second copy meanwhile.
 """
 
-from __future__ import annotations
-
 import argparse
 import os
 import sqlite3

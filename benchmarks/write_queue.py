@@ -7,8 +7,6 @@ are written straight into his database. For each step it prints the seconds, the
 and how many the kernel has killed. At the end alice returns, and the queue drains.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import json

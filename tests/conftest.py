@@ -1,8 +1,6 @@
 """For every test: processes that it starts find the sources, and a database that this process has open is opened by
 SQLite alone."""
 
-from __future__ import annotations
-
 import contextlib
 import faulthandler
 import fcntl

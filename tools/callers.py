@@ -1,7 +1,5 @@
 """The page `callers.md`: who may call what, from the tables by which the servers judge."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from collective.net.methods import (

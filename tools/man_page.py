@@ -1,7 +1,5 @@
 """Makes the manual page `collective(1)` from the command line itself. Source: man-pages(7), groff_man(7)."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 
 import click

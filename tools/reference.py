@@ -4,8 +4,6 @@
 Usage: reference.py [FOLDER]; `bin/generate` calls it, and `bin/check` fails when the pages in docs/ differ.
 """
 
-from __future__ import annotations
-
 import sys
 import types
 from collections.abc import Iterator

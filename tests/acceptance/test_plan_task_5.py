@@ -1,7 +1,5 @@
 """The plan's lines and cases for task 5, DataStore permissions, between homes with the plan's names."""
 
-from __future__ import annotations
-
 import json
 import time
 from collections.abc import Iterator

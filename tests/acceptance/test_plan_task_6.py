@@ -1,7 +1,5 @@
 """Plan, task 6: where a file's chunks lie, and that media files go to fast nodes first."""
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """The plan's lines for task 7 and its quick start, typed as they stand there: three homes far apart, one film."""
 
-from __future__ import annotations
-
 import os
 import re
 import time

@@ -1,7 +1,5 @@
 """The plan's lines for task 8: two homes with three lines between them, of which some fail."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """The plan's lines and cases for task 9, with real processes that are really killed."""
 
-from __future__ import annotations
-
 import http.server
 import json
 import os

@@ -3,8 +3,6 @@
 `go test ./pkg/federation -v -run TestX` is `bin/test -k TestX` here; that those names find their tests is seen below.
 """
 
-from __future__ import annotations
-
 import json
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """The README's five minutes, typed as they stand there: two machines on a network of their own, one film."""
 
-from __future__ import annotations
-
 import os
 import re
 import subprocess

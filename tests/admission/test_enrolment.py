@@ -1,7 +1,5 @@
 """Machines of a home: one certificate for a code, and the next for who was off too long."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Joining with a code, both sides in one process: who is admitted, once, and what is said to everybody else."""
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import threading

@@ -1,7 +1,5 @@
 """Leaving: said first, done once, and nothing of it when nobody can be told."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Names and files that people give when they join without a connection."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

@@ -1,7 +1,5 @@
 """A lost home's keys: a friend's home gives them out once while the lost one is silent, and they make it anew."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from dataclasses import dataclass, field

@@ -1,7 +1,5 @@
 """Who sees what: grants, keys, hosts, the joined tree."""
 
-from __future__ import annotations
-
 import stat
 
 import pytest

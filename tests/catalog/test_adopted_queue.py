@@ -1,7 +1,5 @@
 """Changes that waited for a removed owner reach the member that adopted her DataStore."""
 
-from __future__ import annotations
-
 import os
 from unittest.mock import AsyncMock, MagicMock
 

@@ -1,7 +1,5 @@
 """A removed member's DataStore becomes a reader's own: the same files, with copies where they are."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterator
 from pathlib import Path

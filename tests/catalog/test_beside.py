@@ -1,7 +1,5 @@
 """Trees made anew in slices: what shows stays until the new one is whole, others' changes go in between."""
 
-from __future__ import annotations
-
 import pytest
 from support.catalogs import TestFederation, put, state_of, tree_of
 

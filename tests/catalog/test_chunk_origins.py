@@ -1,7 +1,5 @@
 """Which chunks that lie at a home a member may name in a content of his own, without sending them."""
 
-from __future__ import annotations
-
 import pytest
 from support.catalogs import TestFederation, operation_id, put_versions
 

@@ -3,8 +3,6 @@
 Each seed enables a subset of the commands (swarm testing). Every content has a size of its own, which stands for it.
 """
 
-from __future__ import annotations
-
 import stat
 from collections.abc import Iterator
 from dataclasses import dataclass, field
@@ -98,7 +96,7 @@ class Model:
         print(type(request).__name__, *(word for word in str(request).split() if "xx" not in word))
         try:
             commit_path(self.catalog, operation_id(), request, "")
-        except (Conflict, NotFound, Refused):
+        except Conflict, NotFound, Refused:
             if works:
                 raise
             return False

@@ -1,7 +1,5 @@
 """Where the owner commits: expectations, rights, numbers, conflicts, and nothing twice."""
 
-from __future__ import annotations
-
 import errno
 import os
 from collections.abc import Mapping, Sequence

@@ -1,7 +1,5 @@
 """Who holds what: only versions that a member named; each home derives the same, whatever came first."""
 
-from __future__ import annotations
-
 import os
 import random
 

@@ -1,7 +1,5 @@
 """A disk changes a byte of the database: the home reports it, signs nothing that is wrong, and accuses nobody."""
 
-from __future__ import annotations
-
 import sqlite3
 from collections.abc import Callable
 from contextlib import closing, suppress

@@ -1,7 +1,5 @@
 """What keeps the database from being used is told as what it is, each cause with its own remedy."""
 
-from __future__ import annotations
-
 import errno
 import os
 import sqlite3

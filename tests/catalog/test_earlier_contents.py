@@ -1,7 +1,5 @@
 """What earlier contents take: each byte once."""
 
-from __future__ import annotations
-
 import os
 
 import pytest

@@ -1,7 +1,5 @@
 """Counting files costs what changed, and says what counting all of them says."""
 
-from __future__ import annotations
-
 import random
 
 import pytest

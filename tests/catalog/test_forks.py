@@ -1,7 +1,5 @@
 """Two copies of one home have signed two branches. After a restart of one, all homes have one chain with both."""
 
-from __future__ import annotations
-
 import random
 import shutil
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """What a member keeps from earlier is worth nothing later: entries, versions and changes count by today's rights."""
 
-from __future__ import annotations
-
 import errno
 import shutil
 from collections.abc import Callable

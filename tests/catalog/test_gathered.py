@@ -1,7 +1,5 @@
 """Operations of one entry are gathered on their way to the tables: nobody can tell."""
 
-from __future__ import annotations
-
 import random
 import sqlite3
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """The stored forms of feeds do not change by accident: an entry written once still reads the same."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """A grant follows its DataStore through a rename and a deletion; nothing stays behind for the next one."""
 
-from __future__ import annotations
-
 import pytest
 from support.catalogs import FEDERATION, TestFederation, put
 from support.writing import Events

@@ -1,7 +1,5 @@
 """What a member who may write and not read finds out by what his changes expect: nothing that he did not do himself."""
 
-from __future__ import annotations
-
 import errno
 
 import pytest

@@ -1,7 +1,5 @@
 """A disk that refuses the head of a feed."""
 
-from __future__ import annotations
-
 from unittest.mock import Mock
 
 import pytest

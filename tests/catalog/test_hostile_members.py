@@ -1,7 +1,5 @@
 """What another member's program signs, whatever it says: nobody else's things change hands, and work goes on."""
 
-from __future__ import annotations
-
 import os
 
 import pytest

@@ -1,7 +1,5 @@
 """Members' encrypted keys in their feeds: the latest counts at every home, also at one that was updated later."""
 
-from __future__ import annotations
-
 import os
 
 import pytest

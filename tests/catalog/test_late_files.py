@@ -1,7 +1,5 @@
 """An owner's last entries reach the adopter of her DataStore after the adoption."""
 
-from __future__ import annotations
-
 import shlex
 from dataclasses import replace
 from unittest.mock import Mock

@@ -1,7 +1,5 @@
 """What an entry costs does not grow with the entries behind it: a member that joins late has a million of them."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import pytest

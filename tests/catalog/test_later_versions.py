@@ -1,7 +1,5 @@
 """Entries of a version after this one: kinds of operations that are not known here are skipped, all else goes on."""
 
-from __future__ import annotations
-
 import os
 
 import pytest

@@ -1,7 +1,5 @@
 """The laws of feeds and tree: rebuilt equals live, prefixes, no operation twice, nothing broken taken."""
 
-from __future__ import annotations
-
 import random
 import tempfile
 import unittest.mock
@@ -37,7 +35,7 @@ def random_change(catalog: Catalog, rng: random.Random) -> None:
         else:
             request_directory = control_pb2.MakeDirectory(path=path, mode=0o755, parents=True)
             commit_path(catalog, operation_id(), request_directory, "test")
-    except (Conflict, NotFound, Refused):
+    except Conflict, NotFound, Refused:
         return
 
 

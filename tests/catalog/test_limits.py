@@ -1,7 +1,5 @@
 """What an owner sets for a DataStore: it counts at every home, and homes that know none of it go on."""
 
-from __future__ import annotations
-
 import pytest
 from support.catalogs import TestFederation
 

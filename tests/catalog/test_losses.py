@@ -1,7 +1,5 @@
 """What is not whole any more is stated, by whoever it is missing at, and nobody counts it until it is whole again."""
 
-from __future__ import annotations
-
 import os
 from unittest.mock import Mock
 

@@ -1,7 +1,5 @@
 """The law of overlays: what an overlay shows of operations is what their entry makes of the tree."""
 
-from __future__ import annotations
-
 import random
 import tempfile
 from collections.abc import Iterator

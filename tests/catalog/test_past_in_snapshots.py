@@ -1,7 +1,5 @@
 """`--at` for times whose entries were dropped for a snapshot."""
 
-from __future__ import annotations
-
 import pytest
 from support.catalogs import TestFederation, a_layout, commit_path, operation_id, plan_path, put
 

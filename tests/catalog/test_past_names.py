@@ -1,7 +1,5 @@
 """Undoing renames for `--at` hides no file of that time."""
 
-from __future__ import annotations
-
 import pytest
 from support.catalogs import TestFederation, commit_path, operation_id, plan_path, put
 

@@ -1,7 +1,5 @@
 """What a home keeps of others' files: it stays while it is pinned, and goes along when it is renamed."""
 
-from __future__ import annotations
-
 import pytest
 from support.catalogs import FEDERATION, TestFederation, put_versions
 

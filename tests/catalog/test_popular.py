@@ -1,7 +1,5 @@
 """Which files count as popular, and which of them go when room is needed."""
 
-from __future__ import annotations
-
 import time
 
 from hypothesis import given

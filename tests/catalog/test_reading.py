@@ -1,7 +1,5 @@
 """Reading beside the writer: no reader stays in the past. And what all members read."""
 
-from __future__ import annotations
-
 import sqlite3
 from contextlib import closing
 from pathlib import Path

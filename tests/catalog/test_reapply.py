@@ -1,7 +1,5 @@
 """Entries that carol alone had return to alice, who went on without them after her database was restored."""
 
-from __future__ import annotations
-
 import shutil
 import threading
 from collections.abc import Iterator

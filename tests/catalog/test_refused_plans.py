@@ -1,7 +1,5 @@
 """Whatever the owner refuses of a command, each name holds what it held or what was asked for, and no other appears."""
 
-from __future__ import annotations
-
 import stat
 from random import Random
 

@@ -1,7 +1,5 @@
 """What was removed comes back whole, and the library can be looked at as it was."""
 
-from __future__ import annotations
-
 import stat
 from functools import partial
 

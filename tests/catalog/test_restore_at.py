@@ -1,7 +1,5 @@
 """`restore --at` makes a folder as it was, and changes nothing else."""
 
-from __future__ import annotations
-
 import os
 import random
 import stat

@@ -1,7 +1,5 @@
 """Giving earlier contents up: when they end, what keeps their versions, and that it is final."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Callable
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """One home signs the root feed, also when the founder is gone, comes back, or two deputies could not meet."""
 
-from __future__ import annotations
-
 import os
 import random
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """Snapshots: starting from one is as good as every entry, dropping entries changes nothing that is seen."""
 
-from __future__ import annotations
-
 import random
 import tempfile
 from collections.abc import Iterator
@@ -40,7 +38,7 @@ def change(catalog: Catalog, rng: random.Random) -> None:
                 catalog.writer.append_store(
                     catalog.reader.datastores()[0].feed_id, feed_pb2.StorePublic(layouts=[layout])
                 )
-    except (NotFound, Conflict):
+    except NotFound, Conflict:
         return
 
 

@@ -1,7 +1,5 @@
 """Append-only DataStores and quotas, where changes are committed: they count for everybody, the owner included."""
 
-from __future__ import annotations
-
 import errno
 from collections import Counter
 

@@ -1,7 +1,5 @@
 """Upgrading the database: copied first, whole or not at all, and told."""
 
-from __future__ import annotations
-
 import sqlite3
 import stat
 from collections import namedtuple

@@ -1,8 +1,6 @@
 """Waking up: clean or in recovery mode, what comes back from the others, what is un-applied, handed back and
 replayed."""
 
-from __future__ import annotations
-
 import errno
 import random
 import resource

@@ -7,8 +7,6 @@ gone when every home that had it lost its database before another one had it aga
 what was made meanwhile. `COLLECTIVE_MODEL_SEEDS` runs more.
 """
 
-from __future__ import annotations
-
 import os
 import random
 import zlib
@@ -76,7 +74,7 @@ class Model:
         data = b"%d" % len(self.writes)
         try:
             position = put(catalog, path, data)
-        except (Misconfigured, NotFound, Refused):
+        except Misconfigured, NotFound, Refused:
             return  # in recovery mode, or its own definitions are not back yet
         self.told.append(f"{name} writes {path.decode()} as {position.epoch_number}.{position.seq}")
         content = feed_pb2.Content(size_bytes=len(data), inline=data, inline_crc32=zlib.crc32(data)).SerializeToString()
@@ -170,7 +168,7 @@ def test_a_planted_bug_is_found(plant: str, tmp_path: Path, monkeypatch: pytest.
     for seed in range(SEEDS):
         try:
             tell_a_story(seed, tmp_path / str(seed))
-        except (AssertionError, CollectiveError):
+        except AssertionError, CollectiveError:
             return
     pytest.fail(f"{SEEDS} seeds did not notice that {plant}")
 

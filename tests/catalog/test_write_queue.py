@@ -1,7 +1,5 @@
 """Changes on their way to their owner: seen at once, sent in order, gone when the entry is applied; never twice."""
 
-from __future__ import annotations
-
 import gc
 import os
 import random

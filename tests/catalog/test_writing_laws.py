@@ -1,7 +1,5 @@
 """The laws of writing: nothing that was acknowledged is lost, nothing happens twice, old databases come along."""
 
-from __future__ import annotations
-
 import random
 import sqlite3
 import tempfile

@@ -1,7 +1,5 @@
 """What depends on the dates of entries, after the owner's clock was wrong for a while."""
 
-from __future__ import annotations
-
 import pytest
 from support.catalogs import TestFederation, put
 

@@ -1,7 +1,5 @@
 """Fixtures of the chunk tests: chunks made from a seed, a store on a fresh folder."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import AsyncIterator, Callable
 from pathlib import Path

@@ -3,8 +3,6 @@
 The bucket is the library's own in memory; `test_object_store` has a real one.
 """
 
-from __future__ import annotations
-
 import threading
 import time
 from collections.abc import Callable

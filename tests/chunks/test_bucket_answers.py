@@ -1,7 +1,5 @@
 """A bucket over HTTP whose store refuses, breaks off, or answers what is not true."""
 
-from __future__ import annotations
-
 import itertools
 import os
 from collections.abc import AsyncIterator, Callable, Iterator

@@ -1,7 +1,5 @@
 """Chunks that nothing needs any more: listed in portions, removed for good."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import os

@@ -1,7 +1,5 @@
 """The disk's folder: the right disk, one process, no leftovers, foreign files left alone, heads kept."""
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import os

@@ -1,7 +1,5 @@
 """Group durability: data before names, names before the answer; few syncs for many; nothing half kept on failure."""
 
-from __future__ import annotations
-
 import errno
 import os
 import threading

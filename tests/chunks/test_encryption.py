@@ -1,7 +1,5 @@
 """Sealing: what is encrypted opens to itself, whatever was changed on the way is Corrupt."""
 
-from __future__ import annotations
-
 import random
 
 import pytest

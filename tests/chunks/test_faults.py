@@ -1,7 +1,5 @@
 """Faults on a real process and a real disk: kill -9, no space, a sync that fails, a disk that is not mounted."""
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import os

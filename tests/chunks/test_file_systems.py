@@ -1,7 +1,5 @@
 """A store on file systems that shut down, are unmounted, or share their space."""
 
-from __future__ import annotations
-
 import errno
 import os
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """A store on disks that mergerfs pools: durable, truthful about its room, and whole while others move its files."""
 
-from __future__ import annotations
-
 import os
 import re
 import shutil

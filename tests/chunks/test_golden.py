@@ -3,8 +3,6 @@
 The file is made once by hand and changes only together with a new format byte (docs/protocol/chunks.md).
 """
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 from typing import Any

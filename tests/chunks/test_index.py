@@ -1,7 +1,5 @@
 """The index is a dictionary in 36 bytes a chunk."""
 
-from __future__ import annotations
-
 import random
 import sys
 

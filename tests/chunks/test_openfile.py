@@ -1,7 +1,5 @@
 """The ways a chunk file is read give the same bytes, whatever is cached and whatever the file system can."""
 
-from __future__ import annotations
-
 import ctypes
 import errno
 import fcntl

@@ -1,7 +1,5 @@
 """Pages and layouts: named by content, keys opened only by the DataStore's key."""
 
-from __future__ import annotations
-
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st

@@ -1,7 +1,5 @@
 """Placement: the same answer everywhere, little moved when somebody comes or goes, room and weight respected."""
 
-from __future__ import annotations
-
 import random
 from collections import Counter
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """The cache of read chunks: never a wrong byte, whatever happens to its files; what is often used stays."""
 
-from __future__ import annotations
-
 import errno
 import os
 import random

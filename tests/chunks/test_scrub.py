@@ -1,7 +1,5 @@
 """Scrubbing: every chunk is read in turn, no faster than allowed, and what is broken is told and set aside."""
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import shutil

@@ -1,7 +1,5 @@
 """Runs: an extent of a version is covered once, in order, by runs that end at chunks and at the limit."""
 
-from __future__ import annotations
-
 import itertools
 
 from hypothesis import given

@@ -1,7 +1,5 @@
 """A disk of chunks: what was put is there, whole, after any opening; what is broken is never given out as good."""
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import json

@@ -6,8 +6,6 @@ Chunks are made from their seeds, as `make_chunk` does. It writes a line per ans
 `failed SEED KIND here|absent`, where the last word is what the store says it has.
 """
 
-from __future__ import annotations
-
 import asyncio
 import random
 import sys

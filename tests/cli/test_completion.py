@@ -1,7 +1,5 @@
 """The Tab key completes commands and options."""
 
-from __future__ import annotations
-
 import pytest
 from click.shell_completion import BashComplete, get_completion_class
 from click.testing import CliRunner

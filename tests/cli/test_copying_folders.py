@@ -1,7 +1,5 @@
 """`put` and `get` of folders: what `cp -a` copies arrives, or is named as left out. No coordinator runs."""
 
-from __future__ import annotations
-
 import errno
 import json
 import os

@@ -1,7 +1,5 @@
 """The demo's parts: free ports, groups that end whole, the film's pace, an environment that configures nothing."""
 
-from __future__ import annotations
-
 import hashlib
 import os
 import signal

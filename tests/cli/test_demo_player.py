@@ -1,7 +1,5 @@
 """The player keeps the pace, counts a hold-up as one pause, and decodes and hashes the very bytes it read."""
 
-from __future__ import annotations
-
 import hashlib
 import shutil
 import subprocess

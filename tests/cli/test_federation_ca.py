@@ -1,7 +1,5 @@
 """`federation ca …` as typed: what it prints, in words and as JSON, and its usage errors."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """Root at a terminal, in the home of another user."""
 
-from __future__ import annotations
-
 import os
 import pty
 from pathlib import Path

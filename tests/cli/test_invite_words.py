@@ -1,7 +1,5 @@
 """What `federation invite create` understands and draws."""
 
-from __future__ import annotations
-
 import pytest
 import segno
 

@@ -1,7 +1,5 @@
 """With `--json` stdout is one JSON object, whichever options a command has besides."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """`coordinator --listen --lane`: what is left out follows from the first."""
 
-from __future__ import annotations
-
 import pytest
 
 from collective.cli.coordinator import _beside

@@ -1,7 +1,5 @@
 """Founding and joining with files that are wrong, or options at the wrong step."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 

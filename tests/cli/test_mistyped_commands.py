@@ -1,7 +1,5 @@
 """What a person reads who mistypes a command."""
 
-from __future__ import annotations
-
 import contextlib
 from functools import partial
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Whose a mount's files are shown to be."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """What `node list`, `node drain` and `node remove` say of nodes that are away, and of the coordinator's own."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

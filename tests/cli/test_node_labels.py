@@ -1,7 +1,5 @@
 """`node --label`: what is known of a machine."""
 
-from __future__ import annotations
-
 import pytest
 from click.testing import CliRunner
 

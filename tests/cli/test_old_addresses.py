@@ -1,7 +1,5 @@
 """Addresses of the old form: translated at the command line with a warning, refused with `federation_only`."""
 
-from __future__ import annotations
-
 import json
 import shutil
 from pathlib import Path

@@ -1,7 +1,5 @@
 """What commands say of queued files, and which of them a home gets back without READ."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator, Callable, Iterator
 from contextlib import closing, nullcontext
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Names that others chose stay text, whichever command prints them."""
 
-from __future__ import annotations
-
 import ast
 import io
 import os

@@ -1,7 +1,5 @@
 """Commands and processes load what they need alone: imports are most of what they take to start."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 

@@ -1,7 +1,5 @@
 """Which DataStores below a path take part when it is restored."""
 
-from __future__ import annotations
-
 from collective.cli.trash import removed_last
 from collective.wire import control_pb2
 

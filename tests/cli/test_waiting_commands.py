@@ -1,7 +1,5 @@
 """What commands wait for before they read the home's database."""
 
-from __future__ import annotations
-
 import os
 import socket
 from contextlib import nullcontext

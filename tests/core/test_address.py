@@ -1,7 +1,5 @@
 """Addresses: what is one, its one written form, who is meant by a pattern."""
 
-from __future__ import annotations
-
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
@@ -132,7 +130,7 @@ class TestAddress:
         """No input ends in another error, and what is taken is canonical after one reading."""
         try:
             address = parse_address(text)
-        except (Refused, UnicodeEncodeError):  # a str of lone surrogates is no text of any terminal
+        except Refused, UnicodeEncodeError:  # a str of lone surrogates is no text of any terminal
             return
         assert parse_address(str(address)) == address
 

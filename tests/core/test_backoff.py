@@ -1,7 +1,5 @@
 """Pauses after failures."""
 
-from __future__ import annotations
-
 from collective.core.backoff import Backoff
 
 

@@ -1,7 +1,5 @@
 """A map that forgets."""
 
-from __future__ import annotations
-
 from collective.core.bounded_map import BoundedMap
 
 

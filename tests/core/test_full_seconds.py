@@ -1,7 +1,5 @@
 """Background work of a process at rest ends its pauses together."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

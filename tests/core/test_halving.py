@@ -1,7 +1,5 @@
 """One bad change of a batch is found with few calls, and all others are taken, in order."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 import pytest

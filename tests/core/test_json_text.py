@@ -1,7 +1,5 @@
 """Files that people edit by hand: every usual encoding is read, every usual slip named with its line and remedy."""
 
-from __future__ import annotations
-
 import json
 
 import pytest

@@ -1,7 +1,5 @@
 """Buffers go round, and no more of them wait than was said."""
 
-from __future__ import annotations
-
 import asyncio
 import ctypes
 import mmap

@@ -1,7 +1,5 @@
 """The token bucket, and the event of waiting callers."""
 
-from __future__ import annotations
-
 from collective.core.pacing import TokenBucket, Waiters
 
 

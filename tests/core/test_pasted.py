@@ -1,7 +1,5 @@
 """What people paste into a terminal, as phones and mails change it."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """What the kernel says of other processes."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Limits by the time of day, as people write them."""
 
-from __future__ import annotations
-
 import pytest
 
 from collective.core.errors import Misconfigured

@@ -1,7 +1,5 @@
 """Amounts and times as people type them."""
 
-from __future__ import annotations
-
 import pytest
 
 from collective.core.errors import Misconfigured

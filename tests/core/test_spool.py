@@ -1,7 +1,5 @@
 """A spool reads like the list of its items, and keeps few of them in memory."""
 
-from __future__ import annotations
-
 import os
 import tracemalloc
 from pathlib import Path

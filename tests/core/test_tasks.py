@@ -1,7 +1,5 @@
 """Work that cancelling cannot stop."""
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import threading

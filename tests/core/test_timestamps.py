@@ -1,7 +1,5 @@
 """Dates that a file may have elsewhere, and what is kept of them."""
 
-from __future__ import annotations
-
 import pytest
 
 from collective.core.timestamps import EARLIEST_NS, LATEST_NS, storable_ns

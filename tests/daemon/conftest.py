@@ -1,7 +1,5 @@
 """The loop that daemons use."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any
 

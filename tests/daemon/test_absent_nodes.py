@@ -1,7 +1,5 @@
 """How long a home waits for a node that its member record names."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from unittest.mock import AsyncMock, Mock
 

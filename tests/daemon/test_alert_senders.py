@@ -1,7 +1,5 @@
 """Alerts that really leave: to a mail server with TLS and to a webhook, both of this test."""
 
-from __future__ import annotations
-
 import asyncio
 import base64
 import datetime

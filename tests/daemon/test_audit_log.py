@@ -1,7 +1,5 @@
 """The audit log: a chain of lines that goes on after restarts, crashes and full files, and shows what was changed."""
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import json

@@ -1,7 +1,5 @@
 """The parts of a coordinator together: copies that a program waits for are not spaced out."""
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 

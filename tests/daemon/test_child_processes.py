@@ -1,7 +1,5 @@
 """The processes that a coordinator starts."""
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import itertools

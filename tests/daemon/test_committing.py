@@ -1,8 +1,6 @@
 """A mount's way out over a real data connection: leases asked back, sessions that end, what a crash and a clean stop
 leave."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Callable, Sequence
 from dataclasses import dataclass, field

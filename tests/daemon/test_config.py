@@ -1,7 +1,5 @@
 """The plan's configuration files and variables are read word for word."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 from unittest.mock import Mock

@@ -1,7 +1,5 @@
 """A configuration that is edited while the coordinator runs: `status` says that it does not count yet."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """A damaged certificate or key is refused with a message, in an answer as in a file."""
 
-from __future__ import annotations
-
 import base64
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Small files that a failing disk has zeroed, or cannot read."""
 
-from __future__ import annotations
-
 import errno
 import os
 import shlex

@@ -1,7 +1,5 @@
 """A damaged key is named with its remedy, and nothing is signed or published until it is back."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The dashboard's secret and the links that have it."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

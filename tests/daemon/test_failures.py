@@ -1,7 +1,5 @@
 """What is told of files that could not be copied."""
 
-from __future__ import annotations
-
 from collective.core.errors import Conflict, Refused
 from collective.daemon.commands.many_files import Failures
 

@@ -1,7 +1,5 @@
 """A full disk takes no line of a log and no figure of a mount; the processes of the home go on."""
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import fcntl

@@ -1,7 +1,5 @@
 """Few objects that keep much memory are collected before there are many."""
 
-from __future__ import annotations
-
 import gc
 import weakref
 from collections.abc import Iterator

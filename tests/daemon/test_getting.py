@@ -1,7 +1,5 @@
 """Files of the library on this machine's disk: what of them is kept."""
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import fcntl

@@ -1,7 +1,5 @@
 """A home that looks at its health by itself, in simulated time: weeks pass in a moment."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Mapping
 from typing import Any

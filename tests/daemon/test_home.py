@@ -1,7 +1,5 @@
 """What the processes of a home tell each other by the files in it."""
 
-from __future__ import annotations
-
 import errno
 import json
 import os

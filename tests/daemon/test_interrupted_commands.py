@@ -1,7 +1,5 @@
 """Commands and mounts whose coordinator or ticket ends under them: they go on, or say what may have happened."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 from functools import partial

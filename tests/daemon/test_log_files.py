@@ -1,7 +1,5 @@
 """The logs of a home: kept beside stderr, cut by size, read in one stream."""
 
-from __future__ import annotations
-
 import asyncio
 import io
 import json

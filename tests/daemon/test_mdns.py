@@ -1,7 +1,5 @@
 """The mDNS process on this machine's loopback: found by name, gone on time, and what liars and floods can do to it."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

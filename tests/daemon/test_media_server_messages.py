@@ -1,7 +1,5 @@
 """What media servers are told, without a mount."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import socket

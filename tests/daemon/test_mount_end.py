@@ -1,7 +1,5 @@
 """The end of a mount's process, without a kernel."""
 
-from __future__ import annotations
-
 import asyncio
 import signal
 import subprocess

@@ -1,7 +1,5 @@
 """What the kernel reports of this machine's network, and what is assumed where it reports nothing."""
 
-from __future__ import annotations
-
 import socket
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """A storage node says why it is of no use to its coordinator, once for each reason."""
 
-from __future__ import annotations
-
 import asyncio
 from dataclasses import replace
 from pathlib import Path

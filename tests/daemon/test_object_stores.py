@@ -1,7 +1,5 @@
 """The settings of an object store, from variables and from the files of `aws configure`."""
 
-from __future__ import annotations
-
 from contextlib import closing
 from pathlib import Path
 

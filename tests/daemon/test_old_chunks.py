@@ -1,7 +1,5 @@
 """The first round of deletion at a home that an earlier release left: everything stored there is needed."""
 
-from __future__ import annotations
-
 import tarfile
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Which of this machine's addresses a home tells others, when its owner named none."""
 
-from __future__ import annotations
-
 import asyncio
 
 import ifaddr

@@ -1,7 +1,5 @@
 """A home whose addresses change tells the others."""
 
-from __future__ import annotations
-
 from unittest.mock import Mock, patch
 
 import pytest

@@ -1,7 +1,5 @@
 """Asking the owner of a DataStore for a name: only where that is quick, and never in the way of the change itself."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from types import SimpleNamespace
 from typing import Any, cast

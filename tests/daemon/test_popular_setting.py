@@ -1,7 +1,5 @@
 """`cache_popular` in a home's configuration."""
 
-from __future__ import annotations
-
 from functools import partial
 from types import SimpleNamespace
 from typing import cast

@@ -1,7 +1,5 @@
 """Which homes a mount asks for the first bytes of files that programs will open."""
 
-from __future__ import annotations
-
 from types import SimpleNamespace
 from typing import Any
 from unittest.mock import Mock

@@ -1,7 +1,5 @@
 """`df` of a read-only mount."""
 
-from __future__ import annotations
-
 import asyncio
 from itertools import count
 from pathlib import Path

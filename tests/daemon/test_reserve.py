@@ -1,7 +1,5 @@
 """What a storage node leaves free on its disk."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from collective.daemon.node import disk_size_bytes, reserve_bytes

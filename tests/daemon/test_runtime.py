@@ -1,7 +1,5 @@
 """What a long-lived process sets up."""
 
-from __future__ import annotations
-
 import fcntl
 import os
 import subprocess

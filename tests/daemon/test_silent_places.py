@@ -1,7 +1,5 @@
 """A home whose first address says nothing: joining, late renewal and a node's registration go on at the next."""
 
-from __future__ import annotations
-
 import asyncio
 import socket
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator

@@ -1,7 +1,5 @@
 """`put --move`: what is removed here is what was read, and nobody is writing to it."""
 
-from __future__ import annotations
-
 import os
 import time
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """What a coordinator warns of when it starts, since nobody could reach it otherwise."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 from types import SimpleNamespace

@@ -1,7 +1,5 @@
 """A mount keeps connections to the other homes, and knows from them which can be read from."""
 
-from __future__ import annotations
-
 import asyncio
 from types import SimpleNamespace
 

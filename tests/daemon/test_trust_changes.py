@@ -1,7 +1,5 @@
 """What a coordinator does with revoked machines and removed members."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 from contextlib import closing
 from pathlib import Path

@@ -1,7 +1,5 @@
 """A file or folder that cannot be read is not taken for missing or empty."""
 
-from __future__ import annotations
-
 import errno
 from contextlib import closing
 from pathlib import Path

@@ -1,7 +1,5 @@
 """A journal that cannot be read is reported, is not taken for empty, and does not hold up the others."""
 
-from __future__ import annotations
-
 import errno
 import json
 from contextlib import nullcontext

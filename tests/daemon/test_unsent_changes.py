@@ -1,7 +1,5 @@
 """What waits in the journals of mounts is known whether a mount runs, was unmounted or was killed."""
 
-from __future__ import annotations
-
 import errno
 import fcntl
 import os

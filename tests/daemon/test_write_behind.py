@@ -1,7 +1,5 @@
 """Writes that wait in memory while their disk stalls."""
 
-from __future__ import annotations
-
 import threading
 from functools import partial
 from unittest.mock import Mock

@@ -1,7 +1,5 @@
 """What the compose file and the container recipe say is accepted by the program."""
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Iterator

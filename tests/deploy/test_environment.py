@@ -1,7 +1,5 @@
 """`bin/environment.sh` chooses the Python that needs least, and keeps an environment until its successor is made."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 from pathlib import Path

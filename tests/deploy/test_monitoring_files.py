@@ -1,7 +1,5 @@
 """The alert rules and the Grafana dashboard: valid, and made of metrics that exist."""
 
-from __future__ import annotations
-
 import json
 import re
 import shutil

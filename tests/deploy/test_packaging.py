@@ -1,7 +1,5 @@
 """`pip install` brings everything that the program needs."""
 
-from __future__ import annotations
-
 import re
 import subprocess
 import tomllib

@@ -1,7 +1,5 @@
 """The systemd units are valid, and the mount's lets other users see the mount."""
 
-from __future__ import annotations
-
 import shutil
 import subprocess
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The plan's five cases and the laws of dissemination and failure detection, on the engine in virtual time."""
 
-from __future__ import annotations
-
 import math
 from dataclasses import replace
 from random import Random

@@ -1,7 +1,5 @@
 """The form that travels: refused when altered, too large or for somebody else; replays do nothing."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 from random import Random

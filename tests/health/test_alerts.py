@@ -1,7 +1,5 @@
 """Who is told of what, and when: weeks in simulated time, and names that others chose."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterable
 

@@ -1,7 +1,5 @@
 """How long `status` warns of a conflict."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from support.catalogs import TestFederation, put

@@ -1,7 +1,5 @@
 """What is noted of a loop that was held: the longest, the longest lately, how many over the bound."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 

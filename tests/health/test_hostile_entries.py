@@ -1,7 +1,5 @@
 """Whatever a member's program signs, the other homes go on: they commit, list, and show what they showed before."""
 
-from __future__ import annotations
-
 import json
 import os
 import shutil

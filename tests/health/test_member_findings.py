@@ -1,7 +1,5 @@
 """What `status` says of wrong clocks, of homes that stop, and of the home that admits members."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any, cast

@@ -1,7 +1,5 @@
 """What `status` says of a storage node."""
 
-from __future__ import annotations
-
 from typing import Any
 from unittest.mock import Mock
 

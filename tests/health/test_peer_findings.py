@@ -1,7 +1,5 @@
 """What `status` says of the other members, and of a home without storage."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from unittest.mock import patch
 

@@ -1,7 +1,5 @@
 """What `status` says of copies: those that exist, and those that can be read now."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from dataclasses import replace
 from pathlib import Path

@@ -1,7 +1,5 @@
 """What the report says of safety: copies, silence, availability, the age of backups; and what its exit code is."""
 
-from __future__ import annotations
-
 import ast
 import json
 import re

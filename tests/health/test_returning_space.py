@@ -1,7 +1,5 @@
 """What `status` says of the space that earlier contents take."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from unittest.mock import Mock
 

@@ -1,7 +1,5 @@
 """A federation in memory: a root, three members' CAs, leaves of any kind; time is a number."""
 
-from __future__ import annotations
-
 import datetime
 from collections.abc import Sequence
 from dataclasses import dataclass, field

@@ -1,7 +1,5 @@
 """Authorities: root, member CA, leaf; their times, their bounds, the names they may speak for."""
 
-from __future__ import annotations
-
 import subprocess
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """What a certificate says of its holder, byte by byte: these forms are stored in feeds and must never change."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

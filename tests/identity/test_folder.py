@@ -1,7 +1,5 @@
 """Authorities by hand: which files appear, what is never overwritten, whose CA signs."""
 
-from __future__ import annotations
-
 import stat
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Invite codes as people read, type and mistype them."""
 
-from __future__ import annotations
-
 import pytest
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 from hypothesis import given

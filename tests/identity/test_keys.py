@@ -1,7 +1,5 @@
 """Secrets on disk: written whole with mode 0600, refused when others could have read them."""
 
-from __future__ import annotations
-
 import os
 import stat
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The twelve recovery words, as people type them."""
 
-from __future__ import annotations
-
 import pytest
 
 from collective.core.errors import Corrupt, Refused

@@ -1,7 +1,5 @@
 """Renewal keeps key and names: what was signed before goes on counting, however long a federation lasts."""
 
-from __future__ import annotations
-
 import datetime
 import random
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Tickets: byte-exact, for one bearer at one member's nodes, until they end or the policy changes."""
 
-from __future__ import annotations
-
 import os
 from typing import Any
 

@@ -1,7 +1,5 @@
 """The trust store: whom to believe, and how a change of trust is felt at once."""
 
-from __future__ import annotations
-
 import threading
 from typing import Any
 from unittest.mock import patch

@@ -1,7 +1,5 @@
 """Key wraps open for their recipient, feed and key name, and for nothing else."""
 
-from __future__ import annotations
-
 import pytest
 from cryptography.hazmat.primitives.asymmetric.x25519 import X25519PrivateKey
 from hypothesis import given, settings

@@ -1,7 +1,5 @@
 """Fixtures of the integration tests."""
 
-from __future__ import annotations
-
 import signal
 from collections.abc import Iterator
 from pathlib import Path

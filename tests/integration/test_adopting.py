@@ -1,7 +1,5 @@
 """Real processes: what a removed member left becomes a friend's, and no film travels for it."""
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Real processes and a year: a member that was away comes back to renewed certificates, folded feeds, ended rights."""
 
-from __future__ import annotations
-
 import json
 import os
 import signal

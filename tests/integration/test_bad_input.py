@@ -1,7 +1,5 @@
 """Bad input: a clear error that says what happened and what to do; nothing lost, no wrong byte given out."""
 
-from __future__ import annotations
-
 import hashlib
 import os
 import socket

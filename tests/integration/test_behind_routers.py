@@ -1,7 +1,5 @@
 """Homes behind home routers that translate addresses: how they reach each other, and what a film does meanwhile."""
 
-from __future__ import annotations
-
 import hashlib
 import json
 import os

@@ -1,7 +1,5 @@
 """Two homes far apart: the whole story on lines as homes have them, and what an idle line carries."""
 
-from __future__ import annotations
-
 import hashlib
 import os
 import subprocess

@@ -1,7 +1,5 @@
 """A home that keeps nothing of others' files, and fetches what it is asked for from those who have it."""
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 

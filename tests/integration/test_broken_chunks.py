@@ -1,7 +1,5 @@
 """A byte flips on a disk: the copy is no longer counted, and becomes whole again by itself."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import signal

@@ -1,7 +1,5 @@
 """Homes work for as long as somebody wants them: certificates are renewed at a start, while they run, and by others."""
 
-from __future__ import annotations
-
 import datetime
 import subprocess
 import time

@@ -1,7 +1,5 @@
 """Homes whose processors have no instructions for AES encrypt with ChaCha20-Poly1305, once everybody reads that."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import sqlite3

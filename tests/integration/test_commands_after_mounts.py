@@ -1,7 +1,5 @@
 """Commands wait for what a mount of the same home has not sent yet, and for nothing else."""
 
-from __future__ import annotations
-
 import json
 import os
 import signal

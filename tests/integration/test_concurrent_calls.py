@@ -1,7 +1,5 @@
 """Threads use a few names in one mount at once. They meet only what they would on a disk, and nothing is lost."""
 
-from __future__ import annotations
-
 import errno
 import json
 import mmap

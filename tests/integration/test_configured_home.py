@@ -1,7 +1,5 @@
 """What stands in a home's config.json happens, or is told."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """What a home costs those who use its machine: memory at rest, and how long small things take."""
 
-from __future__ import annotations
-
 import os
 import resource
 import subprocess

@@ -1,7 +1,5 @@
 """A disk changes a byte of a small file, which lies in the database: nobody gets the wrong byte."""
 
-from __future__ import annotations
-
 import errno
 import os
 import sqlite3

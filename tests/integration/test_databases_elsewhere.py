@@ -1,7 +1,5 @@
 """SQLite databases that a program fills at one home, while others read them all the time at another."""
 
-from __future__ import annotations
-
 import sqlite3
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing

@@ -1,7 +1,5 @@
 """A home that lost others' files and goes on stating them."""
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Homes that know each other by address alone: found by mDNS, by DNS, again after a move; a liar gets nothing."""
 
-from __future__ import annotations
-
 import itertools
 import json
 import socket

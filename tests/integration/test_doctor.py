@@ -1,7 +1,5 @@
 """Real processes: `doctor` says what is wrong with a home, and asks others whether they reach it."""
 
-from __future__ import annotations
-
 from contextlib import closing
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Real processes: further machines of a home: storage nodes as the plan configures them, and clients."""
 
-from __future__ import annotations
-
 import json
 import os
 import socket

@@ -1,7 +1,5 @@
 """Commands and options that the other tests of real homes do not use."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 from datetime import UTC, datetime

@@ -1,7 +1,5 @@
 """Killed at the n-th system call: the mount and the coordinator die inside a sync, a rename, a write."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import shutil

@@ -1,7 +1,5 @@
 """Real processes: a copied home signs two histories. Its owner is told, and a restart merges them."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import sqlite3

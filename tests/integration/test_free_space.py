@@ -1,7 +1,5 @@
 """Deleting files gives their space back at every home that holds them, and loses nothing."""
 
-from __future__ import annotations
-
 import os
 import signal
 import sqlite3

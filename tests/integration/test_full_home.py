@@ -1,7 +1,5 @@
 """A home with little room left: what is stored already takes none, and what was taken in arrives."""
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 

@@ -4,8 +4,6 @@ owner uses it meanwhile.
 Most calls are nearly right: they name what is there, and carry the ticket of a member who may read. Some are large.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import os

@@ -1,7 +1,5 @@
 """Real processes: `get` of a folder whose files are replaced while it runs."""
 
-from __future__ import annotations
-
 import os
 import shutil
 from pathlib import Path

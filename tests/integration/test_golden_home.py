@@ -9,8 +9,6 @@
 The keys inside are those of throw-away homes.
 """
 
-from __future__ import annotations
-
 import hashlib
 import json
 import subprocess

@@ -1,7 +1,5 @@
 """Real coordinators that know one address: they find each other, hear news at once, and notice a death."""
 
-from __future__ import annotations
-
 import json
 import select
 import sqlite3

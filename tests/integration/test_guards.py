@@ -1,7 +1,5 @@
 """Real processes: who is left out, or is just being rebuilt, is treated so by every process of the other homes."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

@@ -1,7 +1,5 @@
 """What was signed last is known on a separate node's disk too, and a database put back betrays itself there."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import signal

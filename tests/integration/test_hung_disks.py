@@ -1,7 +1,5 @@
 """A storage disk that hangs holds up nothing that can do without it."""
 
-from __future__ import annotations
-
 import os
 import signal
 import subprocess

@@ -1,7 +1,5 @@
 """What a home costs its machine while nobody uses it."""
 
-from __future__ import annotations
-
 from collections import deque
 from pathlib import Path
 

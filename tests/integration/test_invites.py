@@ -1,7 +1,5 @@
 """Real processes: homes join with a code, one while the home that admits is away."""
 
-from __future__ import annotations
-
 import signal
 import subprocess
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Nothing acknowledged is lost: node and coordinator are killed with -9 while files are put."""
 
-from __future__ import annotations
-
 import hashlib
 import os
 import random

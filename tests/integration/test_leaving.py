@@ -1,7 +1,5 @@
 """Real processes: a member leaves on purpose; the others know it left, not died; it comes back."""
 
-from __future__ import annotations
-
 import json
 import shutil
 from pathlib import Path

@@ -4,8 +4,6 @@ Each has tests of its own on a young federation. Here it meets what the earlier 
 keys, removed members. A home may be off meanwhile, and others write for an owner who is gone.
 """
 
-from __future__ import annotations
-
 import os
 import random
 import shutil

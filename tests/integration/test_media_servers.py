@@ -1,7 +1,5 @@
 """Real processes: a mount tells media servers of films that came from another home."""
 
-from __future__ import annotations
-
 import http.server
 import json
 import threading

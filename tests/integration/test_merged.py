@@ -1,7 +1,5 @@
 """Real processes: three homes have a /media each, and one mount shows all films."""
 
-from __future__ import annotations
-
 import errno
 import json
 import os

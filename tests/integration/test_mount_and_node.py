@@ -1,7 +1,5 @@
 """The mount between homes, a separate node certified by hand, levels, resumed fetches."""
 
-from __future__ import annotations
-
 import hashlib
 import json
 import os

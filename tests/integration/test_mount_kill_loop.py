@@ -1,7 +1,5 @@
 """Nothing closed or fsynced is lost: mount, coordinator and node are killed with -9 while programs write."""
 
-from __future__ import annotations
-
 import os
 import random
 import signal

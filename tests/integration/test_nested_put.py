@@ -1,7 +1,5 @@
 """`put` of a folder that spans another member's DataStores."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

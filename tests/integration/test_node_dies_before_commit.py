@@ -1,7 +1,5 @@
 """A storage node dies for good after it has taken a file's chunks, and before the file is committed."""
 
-from __future__ import annotations
-
 import os
 import signal
 from pathlib import Path

@@ -1,7 +1,5 @@
 """A home whose storage node keeps its chunks in SeaweedFS, or in a mock of S3."""
 
-from __future__ import annotations
-
 import os
 import random
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Small changes of a large file wait in the mount's journal, and must reach the trash with the file."""
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 

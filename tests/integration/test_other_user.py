@@ -1,7 +1,5 @@
 """What a home's user is told after somebody ran its coordinator with sudo."""
 
-from __future__ import annotations
-
 import os
 from dataclasses import replace
 from pathlib import Path

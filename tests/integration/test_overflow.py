@@ -1,7 +1,5 @@
 """A full home whose files may leave it."""
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Three homes on three hosts, the line between them cut while both sides write, healed: one tree, nothing lost."""
 
-from __future__ import annotations
-
 import os
 import time
 from collections.abc import Iterator

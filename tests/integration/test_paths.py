@@ -1,7 +1,5 @@
 """Two homes joined by an own network, the internet and a VPN: what goes on when lines are cut."""
 
-from __future__ import annotations
-
 import os
 import select
 import time

@@ -1,7 +1,5 @@
 """Pins that fill the home's storage."""
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 

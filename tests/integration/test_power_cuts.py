@@ -1,7 +1,5 @@
 """What `put` or `fsync` has acknowledged is there after a power cut, and both homes heal by themselves."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import random

@@ -1,7 +1,5 @@
 """Programs that people run save into the mount as into a disk: databases, git, backups, copies, films, fio."""
 
-from __future__ import annotations
-
 import hashlib
 import os
 import shutil

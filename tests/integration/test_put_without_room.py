@@ -1,7 +1,5 @@
 """`put` goes on after a file that is too large, and ends where small files find no room."""
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 

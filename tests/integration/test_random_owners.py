@@ -5,8 +5,6 @@ Deletion's days last seconds. With odd seeds feeds get snapshots, with every thi
 A failed test prints what each owner did.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import shutil

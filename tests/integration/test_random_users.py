@@ -6,8 +6,6 @@ Rarely a write counts as lost that its own user removed: the file got a conflict
     COLLECTIVE_TEST_SEEDS=90-109 COLLECTIVE_TEST_ROUNDS=8 bin/test -m long tests/integration/test_random_users.py
 """
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import json

@@ -1,7 +1,5 @@
 """Two homes in two networks: what is read where only some of a home's ports can be reached."""
 
-from __future__ import annotations
-
 import hashlib
 import os
 from collections.abc import Iterator

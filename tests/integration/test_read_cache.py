@@ -1,7 +1,5 @@
 """Real processes: what a mount read of other homes' films plays again, also when they are away."""
 
-from __future__ import annotations
-
 import json
 import os
 import random

@@ -1,7 +1,5 @@
 """Real processes: a burnt home comes back from its friends' with twelve words, and the lost machine stays outside."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import subprocess

@@ -1,7 +1,5 @@
 """Files that a friend's mount had not sent when the owner stopped taking them."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import signal

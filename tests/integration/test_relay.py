@@ -1,7 +1,5 @@
 """Real processes with a relay between them that alters what passes: nothing of it is believed, all of it is mended."""
 
-from __future__ import annotations
-
 import hashlib
 import os
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Homes of earlier releases and of today in one federation: what a user of either does there works at both."""
 
-from __future__ import annotations
-
 import subprocess
 from pathlib import Path
 

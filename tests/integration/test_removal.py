@@ -1,7 +1,5 @@
 """Real processes: a member is removed, a machine's certificate withdrawn; both are shut out within seconds."""
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Once homes have settled, what they report about copies is what lies on their disks."""
 
-from __future__ import annotations
-
 import os
 import re
 import urllib.request

@@ -1,7 +1,5 @@
 """Real processes: rights are taken back, passed on and explained; who reads at that moment is stopped."""
 
-from __future__ import annotations
-
 import errno
 import os
 import time

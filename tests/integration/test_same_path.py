@@ -1,7 +1,5 @@
 """Real homes that both have /media: each command acts on the DataStore that its address names, or on none."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Iterator
 from pathlib import Path

@@ -1,7 +1,5 @@
 """A home's services as systemd starts them: in any order, and through restarts."""
 
-from __future__ import annotations
-
 import json
 import os
 import shutil

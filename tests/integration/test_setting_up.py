@@ -1,7 +1,5 @@
 """Homes that begin badly: broken bundles, unwritable places, processes killed half way; trying again works."""
 
-from __future__ import annotations
-
 import itertools
 import os
 import random

@@ -1,7 +1,5 @@
 """Real processes: `put --skip-unchanged`."""
 
-from __future__ import annotations
-
 import mmap
 import os
 import subprocess

@@ -1,7 +1,5 @@
 """Real processes: an owner folds a DataStore's feed, entries are dropped, a new member starts from the snapshot."""
 
-from __future__ import annotations
-
 import json
 import shutil
 import sqlite3

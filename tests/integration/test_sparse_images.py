@@ -1,7 +1,5 @@
 """Disk images that are larger than the home's storage, as `mkfs`, `fstrim` and `qemu-img` treat them."""
 
-from __future__ import annotations
-
 import fcntl
 import os
 import subprocess

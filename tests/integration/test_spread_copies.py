@@ -1,7 +1,5 @@
 """A host keeps a large copy on several of its disks."""
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 

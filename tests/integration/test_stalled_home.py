@@ -1,7 +1,5 @@
 """A home whose folder lies on a disk that stalls all writes, as an SD card does."""
 
-from __future__ import annotations
-
 import os
 from contextlib import closing
 from pathlib import Path

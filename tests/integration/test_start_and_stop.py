@@ -1,7 +1,5 @@
 """A home that starts on a machine that is not ready yet, and one whose processes are all told to end at once."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import signal

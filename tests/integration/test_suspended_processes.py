@@ -1,7 +1,5 @@
 """Beside a suspended process commands say which it is and what continues it, or go on."""
 
-from __future__ import annotations
-
 import json
 import os
 import signal

@@ -1,7 +1,5 @@
 """A federation goes on without the home that founded it."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

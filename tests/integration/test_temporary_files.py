@@ -1,7 +1,5 @@
 """The database needs no room outside the home's folder."""
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 

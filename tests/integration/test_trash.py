@@ -1,7 +1,5 @@
 """As a person does it: a folder is stored, removed by mistake, seen as it was, and brought back."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import subprocess

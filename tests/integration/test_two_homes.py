@@ -1,7 +1,5 @@
 """From outside, joined up: a file put at one home is read at another, and only by whom it was given to."""
 
-from __future__ import annotations
-
 import hashlib
 import os
 import urllib.request

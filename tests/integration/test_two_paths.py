@@ -1,7 +1,5 @@
 """One folder that is reached by two paths, or has two roles: nothing in it is lost."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

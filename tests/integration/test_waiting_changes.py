@@ -1,7 +1,5 @@
 """Changes of a mount that cannot be uploaded: they hold up no others, overwrite nothing, and can be ended."""
 
-from __future__ import annotations
-
 import os
 import re
 import signal

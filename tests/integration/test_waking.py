@@ -1,7 +1,5 @@
 """Real processes: a home wakes up on yesterday's database, or on none, and has everything back from the others."""
 
-from __future__ import annotations
-
 import shutil
 from pathlib import Path
 

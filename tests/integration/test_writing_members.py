@@ -1,7 +1,5 @@
 """Writing into another member's DataStore, from outside: rights, an owner who is away, conflicts, where bytes lie."""
 
-from __future__ import annotations
-
 import hashlib
 import os
 import subprocess

@@ -1,7 +1,5 @@
 """Mounts that write, from outside: two of one home, one into another member's DataStore, beside commands."""
 
-from __future__ import annotations
-
 import json
 import os
 import shutil

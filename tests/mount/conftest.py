@@ -1,7 +1,5 @@
 """Fixtures of the mount's tests: a library in memory, and real mounts of it."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import sys

@@ -1,7 +1,5 @@
 """A home in one process: a real catalogue, a coordinator over it, chunks in a dictionary."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import time

@@ -1,7 +1,5 @@
 """Lists a directory of a `FileSystem` as the kernel does."""
 
-from __future__ import annotations
-
 import stat
 import struct
 

@@ -1,7 +1,5 @@
 """A library made in memory: names and bytes with the shapes the mount asks for, and switches to hold or fail them."""
 
-from __future__ import annotations
-
 import asyncio
 import stat
 from bisect import bisect_right

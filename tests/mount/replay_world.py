@@ -1,7 +1,5 @@
 """A home and the writing part of a mount of it, without files, names or a kernel: what replay needs, and no more."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import shutil

@@ -4,8 +4,6 @@ Catalogue, journal and contents lie in FOLDER; its keys are this process's, whic
 `serving PID`, then `ready` when the mount answers. When that one is killed, another takes its place.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import signal

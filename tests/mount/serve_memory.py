@@ -1,7 +1,5 @@
 """A child process that mounts a library with one film at the directory given, until SIGTERM."""
 
-from __future__ import annotations
-
 import asyncio
 import signal
 import sys

@@ -3,8 +3,6 @@
 System calls are made in threads and children of the test: its own event loop may serve a mount.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import signal
@@ -12,7 +10,6 @@ import subprocess
 from collections.abc import AsyncIterator, Callable, Iterator
 from contextlib import asynccontextmanager, contextmanager, suppress
 from pathlib import Path
-from typing import TypeVar
 
 import pytest
 from support import fork_server
@@ -20,8 +17,6 @@ from support import fork_server
 from collective.mount.kernel.mount_point import clean_stale
 
 __all__ = ["Server", "away", "errno_of", "run", "serving"]
-
-T = TypeVar("T")
 
 
 class Server:
@@ -82,7 +77,7 @@ async def serving(folder: Path, *words: str) -> AsyncIterator[Server]:
         clean_stale(folder / "mount")
 
 
-async def away(call: Callable[..., T], *args: object) -> T:
+async def away[T](call: Callable[..., T], *args: object) -> T:
     async with asyncio.timeout(100):
         return await asyncio.to_thread(call, *args)
 

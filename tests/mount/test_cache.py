@@ -1,7 +1,5 @@
 """The slot pool: bounded, evicting in the promised order, never under a reader."""
 
-from __future__ import annotations
-
 from hypothesis import given
 from hypothesis import strategies as st
 

@@ -1,7 +1,5 @@
 """A file whose content is discarded gets no further name, and the tree ends as the program left it."""
 
-from __future__ import annotations
-
 import errno
 from collections.abc import AsyncIterator
 from contextlib import nullcontext

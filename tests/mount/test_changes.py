@@ -1,7 +1,5 @@
 """What the kernel was told is taken back exactly when it is not true any more."""
 
-from __future__ import annotations
-
 import stat
 from math import inf
 

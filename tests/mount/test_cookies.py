@@ -1,7 +1,5 @@
 """A listing goes on at a position that a program or an NFS client has kept."""
 
-from __future__ import annotations
-
 from ctypes import c_int32
 from random import Random
 from unittest.mock import patch

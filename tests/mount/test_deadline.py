@@ -1,7 +1,5 @@
 """A request that takes too long is answered with EIO, and its worker goes on."""
 
-from __future__ import annotations
-
 import asyncio
 import errno
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Waiting for the device: which worker runs, and that nothing is missed, on a pipe in place of /dev/fuse."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 from collections.abc import Iterator

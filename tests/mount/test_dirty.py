@@ -1,7 +1,5 @@
 """Changed files against a bytearray: what stands in extents, bases and flushes is what was written."""
 
-from __future__ import annotations
-
 import os
 import time
 from random import Random

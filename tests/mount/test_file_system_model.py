@@ -4,8 +4,6 @@ The mount must show the folder's tree after every call, and the library in the e
 the calls and faults (swarm testing), which makes long chains of a few of them likely.
 """
 
-from __future__ import annotations
-
 import asyncio
 import ctypes
 import errno

@@ -1,7 +1,5 @@
 """A film and copies on one line, in virtual time."""
 
-from __future__ import annotations
-
 import asyncio
 import subprocess
 from collections import Counter

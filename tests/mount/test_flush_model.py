@@ -3,8 +3,6 @@
 The order in which others see the changes is not checked here.
 """
 
-from __future__ import annotations
-
 import asyncio
 import shutil
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """What bob removes from alice's DataStore while she is away. In virtual time."""
 
-from __future__ import annotations
-
 import errno
 import math
 import os

@@ -3,8 +3,6 @@
 The mount is served by this test's own event loop, so it is touched from threads and child processes only.
 """
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import fcntl
@@ -20,7 +18,6 @@ from contextlib import AbstractAsyncContextManager, asynccontextmanager
 from functools import partial
 from hashlib import sha256
 from pathlib import Path
-from typing import TypeVar
 from unittest.mock import Mock
 
 import pyfuse3
@@ -40,7 +37,6 @@ from collective.mount.library_interface import Library, Sources
 from collective.mount.settings import MountSettings
 
 Mounted = Callable[..., AbstractAsyncContextManager[Path]]
-T = TypeVar("T")
 
 MAPPED_READ = """
 import hashlib, mmap, sys
@@ -51,7 +47,7 @@ with open(sys.argv[1], "rb") as file, mmap.mmap(file.fileno(), 0, access=mmap.AC
 """
 
 
-async def away(call: Callable[..., T], *args: object) -> T:
+async def away[T](call: Callable[..., T], *args: object) -> T:
     """Run a file system call where waiting for the mount does not stop the mount."""
     async with asyncio.timeout(60):
         return await asyncio.to_thread(call, *args)

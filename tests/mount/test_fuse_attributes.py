@@ -1,7 +1,5 @@
 """Attributes of files in a mount that writes, with the kernel: what stat(2) says after what programs did."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import stat

@@ -1,7 +1,5 @@
 """New contents are written past the kernel's page cache, and readers close without a flush; programs cannot tell."""
 
-from __future__ import annotations
-
 import asyncio
 import ctypes
 import fcntl

@@ -6,8 +6,6 @@ faster, without a kernel.
     COLLECTIVE_MODEL_OPERATIONS=100000 bin/test tests/mount/test_fuse_model.py     the long run
 """
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """What the kernel keeps of names is true, whoever lists, renames, creates and removes meanwhile."""
 
-from __future__ import annotations
-
 import asyncio
 import ctypes
 import os

@@ -1,7 +1,5 @@
 """Real mounts: reads that wait for a home that is away hold up nothing else."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import sys

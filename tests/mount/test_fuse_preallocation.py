@@ -1,7 +1,5 @@
 """fallocate(2) on a mount, as torrent clients, rsync and virtual machines call it."""
 
-from __future__ import annotations
-
 import ctypes
 import errno
 import os

@@ -1,7 +1,5 @@
 """Moving files to the trash of a mount, as file managers do it."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import stat

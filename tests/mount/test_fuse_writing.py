@@ -4,8 +4,6 @@ The mount is a child process (serve_home): a home in memory with DataStores /med
 done to it is done by threads and children of the test.
 """
 
-from __future__ import annotations
-
 import asyncio
 import ctypes
 import errno

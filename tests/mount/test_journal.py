@@ -1,7 +1,5 @@
 """The journal: what was acknowledged is there after any end, in order, and nothing that was not whole."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import os

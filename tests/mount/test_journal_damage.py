@@ -1,7 +1,5 @@
 """Damage in the synced part of a journal is reported, kept and never sent; a torn end is none."""
 
-from __future__ import annotations
-
 import errno
 import os
 import shutil

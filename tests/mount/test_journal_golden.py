@@ -3,8 +3,6 @@
 The file changes only together with the segment's form number (docs/protocol/journal.md).
 """
 
-from __future__ import annotations
-
 import shutil
 import struct
 from pathlib import Path

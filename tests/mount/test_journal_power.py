@@ -4,8 +4,6 @@ For sure are the names at the last fsync of the folder, and of each file the byt
 or may not have arrived.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import threading

@@ -1,7 +1,5 @@
 """Changes reach the kernel whatever becomes of whoever announces them."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 from collections.abc import AsyncIterator

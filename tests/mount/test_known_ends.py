@@ -1,7 +1,5 @@
 """Where the kernel appends, when another mount appends to the same file."""
 
-from __future__ import annotations
-
 from collective.mount.files.handles import KnownEnds
 
 INO, PAGE = 7, 4096

@@ -1,7 +1,5 @@
 """Directory leases at their holder: used only while they hold, given up at once, never believed longer."""
 
-from __future__ import annotations
-
 import asyncio
 from math import inf
 

@@ -1,7 +1,5 @@
 """One folder out of several homes': which names it shows, and that names and numbers stay when a home leaves."""
 
-from __future__ import annotations
-
 import asyncio
 import stat
 import unicodedata

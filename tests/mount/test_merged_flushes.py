@@ -1,7 +1,5 @@
 """A file that is synced and closed, or changed right after it was made, takes one flush: many share a batch."""
 
-from __future__ import annotations
-
 import asyncio
 import stat
 from contextlib import suppress

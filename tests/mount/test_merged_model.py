@@ -4,8 +4,6 @@ The oracle applies the table in docs/guide/merged.md to what carol's database ho
 uses a random subset of the steps (swarm testing), and limits at which folders are large or forgotten.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import stat

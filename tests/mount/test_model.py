@@ -7,8 +7,6 @@ checking that a rename's directories are not each other's ancestors) is done her
     COLLECTIVE_MODEL_OPERATIONS=100000 bin/test tests/mount/test_model.py     the long run
 """
 
-from __future__ import annotations
-
 import asyncio
 import ctypes
 import errno

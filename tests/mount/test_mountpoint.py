@@ -1,7 +1,5 @@
 """Unfit mountpoints are refused with what to do; bare ones look broken rather than empty."""
 
-from __future__ import annotations
-
 import ctypes
 import os
 import subprocess

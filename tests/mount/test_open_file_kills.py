@@ -1,7 +1,5 @@
 """One file that is sent again and again while programs change it, in mounts that are killed one after the other."""
 
-from __future__ import annotations
-
 import asyncio
 import shutil
 from contextlib import nullcontext

@@ -1,7 +1,5 @@
 """Uploads give way while programs write, by a driven clock."""
 
-from __future__ import annotations
-
 from collective.core.sizes import MIB
 from collective.mount.writeback.uploads import BUSY_BYTES_PER_SECOND, QUIET_SECONDS, UploadPacer
 

@@ -1,7 +1,5 @@
 """Which files are fetched ahead while a program looks through a folder, from a home that is near or distant."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import random

@@ -3,8 +3,6 @@
 Source: Groce et al., "Swarm Testing", ISSTA 2012.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 from contextlib import nullcontext, suppress

@@ -1,7 +1,5 @@
 """The read-ahead brain against a model of readers: how much it fetches that nobody asked for, and how early."""
 
-from __future__ import annotations
-
 import random
 
 from hypothesis import given

@@ -1,7 +1,5 @@
 """From requests to fetches: everything once, nothing twice, no reader left waiting."""
 
-from __future__ import annotations
-
 import asyncio
 import weakref
 from collections.abc import AsyncIterator

@@ -3,8 +3,6 @@
 Only the DataStore's feed reaches bob, so his mount never learns of a cause and refuses nothing itself.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 import shutil

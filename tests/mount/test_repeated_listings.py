@@ -1,7 +1,5 @@
 """A program lists one folder again and again while its names change, as Samba does for each new file."""
 
-from __future__ import annotations
-
 import stat
 from random import Random
 from unittest.mock import patch

@@ -1,7 +1,5 @@
 """From the journal into a real catalogue: order, merging, flushes, errors."""
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import os

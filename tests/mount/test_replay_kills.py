@@ -1,7 +1,5 @@
 """What a mount leaves that dies, and what the next one makes of it: everything it had been told to keep, once."""
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import os
@@ -171,7 +169,7 @@ async def run_until_killed(world: World, seed: int, kill_at: int, journals: Path
             await program.run(mount, STEPS)
             await mount.replay.wait()
             assert world.listing() == program.images()[0]
-    except (BaseExceptionGroup, Killed):
+    except BaseExceptionGroup, Killed:
         if not deaths:
             raise
     return deaths[0] if deaths else None

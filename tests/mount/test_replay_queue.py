@@ -1,7 +1,5 @@
 """When a batch goes, in virtual time."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Sequence
 from contextlib import closing

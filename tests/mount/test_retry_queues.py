@@ -1,7 +1,5 @@
 """Which failed upload is retried when, in virtual time."""
 
-from __future__ import annotations
-
 import asyncio
 
 from simulation.loop import VirtualLoop

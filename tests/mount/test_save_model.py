@@ -3,8 +3,6 @@
 After every commit the library must show a whole saved content under each file's name.
 """
 
-from __future__ import annotations
-
 import asyncio
 import shutil
 from random import Random

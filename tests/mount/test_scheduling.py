@@ -1,7 +1,5 @@
 """The order of changes: what depends on another follows it, what does not goes on."""
 
-from __future__ import annotations
-
 from random import Random
 
 import pytest

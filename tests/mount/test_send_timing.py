@@ -1,7 +1,5 @@
 """Small changes of large files are kept in the journal and sent rarely; everything else goes at once."""
 
-from __future__ import annotations
-
 import random
 import time
 from unittest.mock import AsyncMock

@@ -1,7 +1,5 @@
 """Many readers and one cache: what is fetched ahead of each, and that nobody's unread bytes make room for another's."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 from collections.abc import Iterable

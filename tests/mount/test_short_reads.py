@@ -1,7 +1,5 @@
 """Short reads take the memory of what they keep, whatever fails beside it."""
 
-from __future__ import annotations
-
 import asyncio
 from types import SimpleNamespace
 from typing import Any, cast

@@ -1,7 +1,5 @@
 """What was written will take at the nodes: counted while it waits, refused while the program listens."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

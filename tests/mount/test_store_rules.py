@@ -1,7 +1,5 @@
 """Append-only DataStores and quotas in a mount: a program is told at once."""
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import os

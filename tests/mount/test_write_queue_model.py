@@ -1,7 +1,5 @@
 """The program of test_file_system_model runs at bob's, and its changes take the real way to alice's DataStore."""
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import math
@@ -188,7 +186,7 @@ async def add_and_move(mount: Mount, faults: Faults) -> list[bytes]:
                 case "chmod":
                     await files.set_attributes(files.lookup(*one).ino, AttributeChange(mode=0o700 | dice.randrange(8)))
             print(f"{now():.3f}", call, one, other)
-        except (OSError, NotFound):
+        except OSError, NotFound:
             pass  # the names are random, and the other writer changes them too
         await faults.step()
     return written

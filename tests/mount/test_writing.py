@@ -1,7 +1,5 @@
 """Two mounts of one home, a coordinator that goes away, DataStores of others: what a change waits for, and what not."""
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import os

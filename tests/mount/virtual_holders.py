@@ -1,8 +1,6 @@
 """A mount's whole read path in virtual time: real from `ContentReader` down to frames and the checks of tickets.
 The lines, the catalogue, and the holders' coordinators and disks are models that a test can break."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import deque
 from collections.abc import AsyncIterator

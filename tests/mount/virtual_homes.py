@@ -1,7 +1,5 @@
 """Two homes in virtual time: real catalogues, write services and coordinator clients; chunks lie in a dictionary."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Callable, Coroutine, Iterator, Mapping, Sequence
 from contextlib import asynccontextmanager, closing, contextmanager

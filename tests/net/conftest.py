@@ -1,7 +1,5 @@
 """A small federation of certificates, and the loop that daemons use."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping

@@ -1,7 +1,5 @@
 """Callers that never say whose they are: they make room for those that do."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import socket

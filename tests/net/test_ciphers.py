@@ -1,7 +1,5 @@
 """Machines without AES instructions: which they are, and what they get for a data connection."""
 
-from __future__ import annotations
-
 import ssl
 
 import pytest

@@ -1,8 +1,6 @@
 """Calls over a real data connection on loopback: answers, bodies in the caller's memory, either side, errors,
 cancellation."""
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import os

@@ -1,7 +1,5 @@
 """The window and the queue: what limits a data connection, without a socket."""
 
-from __future__ import annotations
-
 import asyncio
 
 from hypothesis import given

@@ -1,7 +1,5 @@
 """Frames in arbitrary pieces, without a socket."""
 
-from __future__ import annotations
-
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st

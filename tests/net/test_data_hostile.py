@@ -1,7 +1,5 @@
 """What a data connection does about those who are not what they should be, or do what they should not."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import os
@@ -78,7 +76,7 @@ class RawPeer:
             while True:
                 try:
                     header, head, _ = await self.frame()
-                except (asyncio.IncompleteReadError, ConnectionError):
+                except asyncio.IncompleteReadError, ConnectionError:
                     return ""
                 if header.kind == FrameKind.ERROR and not header.call_id:
                     return lane_pb2.LaneError.FromString(head).message

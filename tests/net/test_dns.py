@@ -1,7 +1,5 @@
 """What DNS says of a member: SRV records in their order, else the domain; and nothing that could not be a place."""
 
-from __future__ import annotations
-
 import asyncio
 import socket
 from collections.abc import AsyncIterator, Iterator, Sequence

@@ -1,7 +1,5 @@
 """Places to dial and to listen on."""
 
-from __future__ import annotations
-
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st

@@ -1,7 +1,5 @@
 """Questions without a certificate: one each, small and short, and members are not kept out by them."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import copy

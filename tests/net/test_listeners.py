@@ -1,7 +1,5 @@
 """Listening on every address of a host, and what a failed bind says."""
 
-from __future__ import annotations
-
 import socket
 
 import pytest

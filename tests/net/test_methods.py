@@ -1,7 +1,5 @@
 """The tables of all calls: on data connections each method answers exactly whom it names, and the manual shows them."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any

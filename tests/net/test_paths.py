@@ -1,7 +1,5 @@
 """Which path to a home is used, and connections over paths that are no address to dial."""
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import socket

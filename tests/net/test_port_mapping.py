@@ -1,7 +1,5 @@
 """What routers are asked and answer: the packets of the RFCs, and whatever else may come."""
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import http.server

@@ -1,7 +1,5 @@
 """Handlers with a short way: what they leave to a thread, or to the ordinary way, is answered all the same."""
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import threading

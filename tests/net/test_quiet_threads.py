@@ -1,7 +1,5 @@
 """gRPC's threads in a process with a server may sleep long, but not while others wait for them."""
 
-from __future__ import annotations
-
 import shutil
 import subprocess
 import sys

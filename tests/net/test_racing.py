@@ -1,7 +1,5 @@
 """Several ways to one peer: a silent one costs a moment, and what came too late is let go."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import socket

@@ -1,7 +1,5 @@
 """gRPC calls between components: every method with every kind of certificate, errors, the local socket, failures."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import errno

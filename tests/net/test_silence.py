@@ -1,7 +1,5 @@
 """Whether a connection still carries: when it is asked, left for another, given up."""
 
-from __future__ import annotations
-
 import asyncio
 import socket
 from random import Random

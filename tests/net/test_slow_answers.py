@@ -1,7 +1,5 @@
 """When a call with a timeout of 10 s ends, while bodies arrive slowly. In virtual time."""
 
-from __future__ import annotations
-
 import asyncio
 from unittest.mock import Mock
 

@@ -3,8 +3,6 @@
 Each scenario says what a household would want to know (`told`), which is printed at the end.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Callable, Iterator
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Ten people watch from one home while a media server scans its library, a backup runs and a broken copy is mended."""
 
-from __future__ import annotations
-
 import subprocess
 import time
 from collections.abc import Callable

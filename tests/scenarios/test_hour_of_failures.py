@@ -1,7 +1,5 @@
 """Five homes and ten films for an hour, in which one home after the other fails and an object store is never well."""
 
-from __future__ import annotations
-
 import contextlib
 import hashlib
 import logging

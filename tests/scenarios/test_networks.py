@@ -1,7 +1,5 @@
 """Two homes joined by an own network, the internet and a VPN, which fail in every way that lines do."""
 
-from __future__ import annotations
-
 import os
 import time
 from collections.abc import Callable

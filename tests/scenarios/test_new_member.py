@@ -1,7 +1,5 @@
 """A friend joins with 15 TB and limited rights."""
 
-from __future__ import annotations
-
 import os
 import time
 from collections.abc import Callable

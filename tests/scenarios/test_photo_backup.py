@@ -1,7 +1,5 @@
 """A household's photos lie in three homes; then the household's own home burns."""
 
-from __future__ import annotations
-
 import hashlib
 import time
 from collections import Counter

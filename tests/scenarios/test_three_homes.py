@@ -1,7 +1,5 @@
 """Three homes of the sizes that people have; each watches a film while one home after the other is switched off."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable
 from itertools import cycle

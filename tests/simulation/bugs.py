@@ -3,8 +3,6 @@
 Each patches the product's own code, in the place where somebody could have written it so.
 """
 
-from __future__ import annotations
-
 import sqlite3
 from collections.abc import Callable, Sequence
 from contextlib import closing

@@ -1,7 +1,5 @@
 """Chance from a seed: within `seeded`, keys, ids and salts are drawn from one generator, so that a seed replays."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Iterator
 from random import Random

@@ -4,8 +4,6 @@ A hostile member, and one that was removed, are members of the story but not of 
 homes nothing is asked but that they harm nobody.
 """
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from simulation.homes import Home

@@ -1,7 +1,5 @@
 """Seeds for the simulation: `--seeds N` runs N of them, `--seed K` replays one."""
 
-from __future__ import annotations
-
 import gc
 import shutil
 import tempfile

@@ -4,8 +4,6 @@ A disk outlives its home's coordinator and database, and holds ids alone. Copies
 simulation: who may reach whom decides, and the receiving home's own service states them.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Sequence
 from typing import TYPE_CHECKING, Any

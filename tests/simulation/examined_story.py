@@ -1,7 +1,5 @@
 """Stories at whose end a home has lost what it keeps for others, and goes on stating it: owners ask, and find out."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from random import Random
 from typing import Any

@@ -7,8 +7,6 @@ simulated: chunks and nodes, mounts, certificates on connections (the wire knows
 refused).
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import contextvars
@@ -16,7 +14,7 @@ from collections.abc import Callable, Coroutine, Iterable, Sequence
 from contextlib import closing, suppress
 from pathlib import Path
 from random import Random
-from typing import Any, TypeVar
+from typing import Any
 
 from blake3 import blake3
 from cryptography.hazmat.primitives.serialization import Encoding
@@ -56,8 +54,6 @@ from collective.wire.gossip_pb2 import SignedGossip
 
 __all__ = ["Home", "Life"]
 
-Result = TypeVar("Result")
-Request = TypeVar("Request", bound=Message)
 TEND_LEAST_SECONDS, TEND_MOST_SECONDS = 0.5, 3.0
 OVERHEARD = 100
 
@@ -298,7 +294,9 @@ class Life:
             task.cancel()
         self.catalog.close()
 
-    def spawn(self, work: Coroutine[Any, Any, Result], name: str, *, told: bool = False) -> asyncio.Task[Result]:
+    def spawn[Result](
+        self, work: Coroutine[Any, Any, Result], name: str, *, told: bool = False
+    ) -> asyncio.Task[Result]:
         """Run in this life and no longer. `told`: a refusal is somebody else's to hear, not a surprise."""
         context = contextvars.copy_context()
         context.run(LIFE.set, self)
@@ -338,7 +336,7 @@ class Life:
                 return await self.writing.numbers.lease(caller, request)
         raise NotImplementedError(method)
 
-    def read(self, kind: type[Request], raw: bytes) -> Request:
+    def read[Request: Message](self, kind: type[Request], raw: bytes) -> Request:
         """As gRPC does before anybody is asked. Raises: Corrupt."""
         try:
             return kind.FromString(raw)
@@ -357,7 +355,7 @@ class Life:
 
     # ------------------------------------------------------------ its work
 
-    async def write(self, change: Callable[[], Result]) -> Result:
+    async def write[Result](self, change: Callable[[], Result]) -> Result:
         await asyncio.sleep(0)  # as on the writer's thread: others may come in between
         return change()
 

@@ -4,8 +4,6 @@ Its coordinator is the product's own; beside it this says what no coordinator wo
 anybody else; a fork of a feed of its own must be noticed and kept as evidence.
 """
 
-from __future__ import annotations
-
 import os
 import shutil
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """Real catalogues for the simulated homes: one federation is made once, every seed gets copies of its databases."""
 
-from __future__ import annotations
-
 import shutil
 from collections.abc import Sequence
 from dataclasses import dataclass

@@ -3,8 +3,6 @@
 So the daemons' own asyncio code runs for hours in a second, in the same order each time.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 from collections.abc import Callable, Sequence

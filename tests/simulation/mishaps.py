@@ -1,7 +1,5 @@
 """What befalls homes and the lines between them: each call is one mishap, or the end of one, drawn from the seed."""
 
-from __future__ import annotations
-
 from random import Random
 
 from simulation.homes import Home

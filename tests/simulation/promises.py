@@ -5,8 +5,6 @@ any home that belongs to the federation has it in any form (its entry on the cha
 queued row): only a database that is set back or lost may take the last one away, and that is nobody's fault.
 """
 
-from __future__ import annotations
-
 import zlib
 from collections.abc import Iterable
 from dataclasses import dataclass, field

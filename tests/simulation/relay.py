@@ -1,7 +1,5 @@
 """A relay between members that nobody should trust: all that passes through it may come out as something else."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterable
 from dataclasses import dataclass, field

@@ -1,7 +1,5 @@
 """Mistakes planted into the rule of deletion: the stories of `storage_story` must find each. Never in the product."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator, Callable, Iterator
 from contextlib import asynccontextmanager
 from typing import Any

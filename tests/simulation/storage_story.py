@@ -5,8 +5,6 @@ DataStore's owner may release is known from its tree and the days that passed, a
 acknowledged.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """One seed's story: members write while the network, the machines and one of them misbehave; then all heals."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Sequence
 from pathlib import Path

@@ -1,7 +1,5 @@
 """A street: virtual time, the network between homes, what each was seen to do, and what nobody expected."""
 
-from __future__ import annotations
-
 import asyncio
 import contextvars
 from collections import Counter

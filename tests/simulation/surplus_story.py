@@ -1,8 +1,6 @@
 """Stories in which owners ask for more copies and for fewer, and silent homes' copies are made anew: none goes that
 somebody counts on."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from functools import partial

@@ -1,7 +1,5 @@
 """The simulation can fail: bugs planted on purpose are found."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

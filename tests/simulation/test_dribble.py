@@ -1,7 +1,5 @@
 """A member that has much to offer and hardly sends any of it keeps nobody from pulling the same from others."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Iterator
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """Whole coordinators in virtual time: what befell one seed or another, told again each by itself."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import nullcontext
 from pathlib import Path

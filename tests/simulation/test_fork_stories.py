@@ -1,8 +1,6 @@
 """Seeded stories in which the owner's whole disk goes back to an image, so that it forks its feeds unawares. Its user
 restarts it when it says so. All members converge, and no file is lost that one of them still had."""
 
-from __future__ import annotations
-
 import shutil
 from collections.abc import AsyncIterator
 from contextlib import closing

@@ -3,8 +3,6 @@
 The product chooses; files are entries without bytes.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 from collections import Counter

@@ -1,7 +1,5 @@
 """What takes simulated days or ten thousand entries."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """A mount and its home: what programs did in order appears in that order, however long contents take on their way."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterator, Sequence
 from random import Random

@@ -1,7 +1,5 @@
 """A home that has lost others' files and says nothing, at the end of random histories."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """Messages and entries cross an untrusted relay unharmed, or are refused: whole stories told through one."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable
 from functools import partial

@@ -5,8 +5,6 @@ Catalogues, pulls, recovery and the followers' side of snapshots are real. Calls
 while it has room, and the owner may lose one before that.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import closing, suppress
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Deletion held against random histories: nothing that is needed goes, and what nothing needs does."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

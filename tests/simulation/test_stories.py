@@ -1,7 +1,5 @@
 """A federation of real catalogues and real coordinators in virtual time, from one seed each."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from simulation.ledgers import Template

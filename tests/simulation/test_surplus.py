@@ -1,7 +1,5 @@
 """Numbers of copies changed again and again in random histories: no copy goes that somebody counts on."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

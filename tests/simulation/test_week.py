@@ -3,8 +3,6 @@
 The product places the copies and sends them elsewhere when a home stays away; files are entries without bytes.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from pathlib import Path
 from random import Random

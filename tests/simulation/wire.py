@@ -7,12 +7,10 @@ bytes; nobody shares an object with anybody. Gossip, and entries that answer a p
 something else, or elsewhere (relay.py).
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, TypeVar
+from typing import TYPE_CHECKING
 
 from google.protobuf.message import Message
 
@@ -30,7 +28,6 @@ if TYPE_CHECKING:
 
 __all__ = ["SILENCE_SECONDS", "Wire"]
 
-Reply = TypeVar("Reply", bound=Message)
 SILENCE_SECONDS = 3.5  # net/data/silence pings a peer that says nothing; so long until a call over a cut link breaks
 RESEND_SECONDS = 0.2  # after which TCP sends again what nobody acknowledged; twice as long each time (RFC 6298)
 
@@ -73,7 +70,7 @@ class Wire:
     async def first_place(self, peer: FederatedAddress, places: Sequence[str], timeout_seconds: float) -> str:
         return places[0]
 
-    async def unary(
+    async def unary[Reply: Message](
         self,
         peer: FederatedAddress,
         endpoint: str,

@@ -4,8 +4,6 @@ A `World` moves messages between `Member`s. What a member knows lies behind the 
 The members carry out effects as the coordinator's driver does; whole coordinators are in `homes.py`.
 """
 
-from __future__ import annotations
-
 import contextlib
 import heapq
 import itertools

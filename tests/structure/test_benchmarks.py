@@ -1,7 +1,5 @@
 """The benchmarks start from a checkout as their page says, without anything set up before."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

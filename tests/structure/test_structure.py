@@ -1,7 +1,5 @@
 """The packages: their public APIs, the names of modules, and what may be imported where."""
 
-from __future__ import annotations
-
 import ast
 import importlib
 import re

@@ -1,7 +1,5 @@
 """A DNS server for tests: `python answer_dns.py HOST PORT 'NAME TYPE DATA' …` answers these and knows nothing else."""
 
-from __future__ import annotations
-
 import socket
 import sys
 from collections.abc import Iterable

@@ -1,7 +1,5 @@
 """Whole processes on another day."""
 
-from __future__ import annotations
-
 import atexit
 import os
 import shutil

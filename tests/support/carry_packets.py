@@ -6,8 +6,6 @@ Reads one JSON object a line from stdin, each the whole state: `{"ports": {PORT:
 The kernel of the test machines has no netem, so this takes the place of the bridge.
 """
 
-from __future__ import annotations
-
 import contextlib
 import heapq
 import json

@@ -1,7 +1,5 @@
 """Members with real keys and real catalogues, in one process, with a clock that stands still."""
 
-from __future__ import annotations
-
 import os
 import stat
 import tempfile
@@ -164,9 +162,9 @@ class TestFederation:
         moved = False
         try:
             moved = self.pull(asked, asking) > 0
-        except (Gap, Fork):
+        except Gap, Fork:
             return True
-        except (Conflict, NotFound):
+        except Conflict, NotFound:
             return False
         if asked.own_domain not in asking.writer.member_responses.answered:
             asking.writer.member_responses.answered.add(asked.own_domain)

@@ -1,7 +1,5 @@
 """A way out of a mount that ends in a real catalogue of this process and a dictionary of contents."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 from collections.abc import Awaitable, Callable, Sequence

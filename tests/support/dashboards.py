@@ -1,7 +1,5 @@
 """Reports and access documents as a coordinator gives them to the dashboard."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from dataclasses import dataclass, field

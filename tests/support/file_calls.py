@@ -1,7 +1,5 @@
 """Random calls of programs on files, made alike on a mount and on a local directory."""
 
-from __future__ import annotations
-
 import ctypes
 import errno
 import mmap

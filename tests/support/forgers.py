@@ -1,7 +1,5 @@
 """A member whose program says what it likes: entries signed by its real keys, with whatever in them."""
 
-from __future__ import annotations
-
 import os
 from copy import copy
 from dataclasses import dataclass, field

@@ -9,8 +9,6 @@ Each is a process of its own with the arguments, environment, working directory 
 For variables that a process reads only when it starts, another library or release, there is another such server.
 """
 
-from __future__ import annotations
-
 import atexit
 import contextlib
 import functools

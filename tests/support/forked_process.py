@@ -5,8 +5,6 @@ them, as the product wants it. A coordinator has threads, which no fork outlives
 them forks for it.
 """
 
-from __future__ import annotations
-
 import asyncio
 import atexit
 import contextlib

@@ -1,7 +1,5 @@
 """Calls to homes that no data connection reaches."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from collective.core.errors import Unreachable

@@ -1,7 +1,5 @@
 """Real homes for the integration tests: real processes, TLS, SQLite, files, on loopback."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import os

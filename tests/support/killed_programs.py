@@ -5,8 +5,6 @@
 It forks, which a test's own process cannot do safely beside its threads. Prints each call that ends with EIO.
 """
 
-from __future__ import annotations
-
 import os
 import select
 import signal

@@ -1,7 +1,5 @@
 """Laws that are tried with generated examples: a quarter of them in the quick tests, all in `bin/test --long`."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Callable
 from typing import Any

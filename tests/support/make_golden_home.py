@@ -3,8 +3,6 @@
 It runs in a checkout of that release, so it uses nothing of this one: only the command line, and `support.homes`.
 """
 
-from __future__ import annotations
-
 import hashlib
 import json
 import os

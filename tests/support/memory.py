@@ -1,7 +1,5 @@
 """A folder in memory for databases, whose every write is synced: for tests that are not about that."""
 
-from __future__ import annotations
-
 import os
 import tempfile
 from collections.abc import Iterator

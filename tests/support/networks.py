@@ -7,8 +7,6 @@
 Everything is made by the test and taken away by `close`; traffic never leaves these namespaces.
 """
 
-from __future__ import annotations
-
 import fcntl
 import itertools
 import json

@@ -1,7 +1,5 @@
 """People who type the manual's lines at machines of their own: a network namespace, a home folder, the programs."""
 
-from __future__ import annotations
-
 import os
 import signal
 import subprocess

@@ -1,7 +1,5 @@
 """Nodes, readers and certificates in one process: the path of a byte without coordinators."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 from collections.abc import Mapping

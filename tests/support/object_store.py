@@ -1,7 +1,5 @@
 """A real object store on this machine: SeaweedFS with its S3 server."""
 
-from __future__ import annotations
-
 import json
 import os
 import shutil
@@ -72,7 +70,7 @@ class SeaweedFS:
         )
         try:
             objects.put("ready", b"", use_multipart=False)
-        except (BaseError, OSError):
+        except BaseError, OSError:
             return False
         return True
 

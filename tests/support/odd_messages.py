@@ -1,16 +1,12 @@
 """Messages of the contract with odd values in them: the edges of numbers, ids of others, names that are none."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass
 from random import Random
-from typing import TypeVar
 
 from google.protobuf.descriptor import FieldDescriptor
 from google.protobuf.message import Message
 
-_Message = TypeVar("_Message", bound=Message)
 NUMBERS = (
     0,
     1,
@@ -66,7 +62,7 @@ class OddMessages:
     rng: Random
     known: Sequence[bytes]
 
-    def make(self, kind: type[_Message], like: _Message | None = None) -> _Message:
+    def make[Kind: Message](self, kind: type[Kind], like: Kind | None = None) -> Kind:
         """A message with odd values, most of it as in `like`."""
         made = kind()
         if like is not None:

@@ -1,7 +1,5 @@
 """Operations of careless and hostile writers, and what must hold of every tree whatever they sign."""
 
-from __future__ import annotations
-
 import random
 
 from support.catalogs import operation_id

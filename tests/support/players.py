@@ -1,7 +1,5 @@
 """People who use a library: a player that shows a film, and a reader that looks whether files can be opened."""
 
-from __future__ import annotations
-
 import os
 import random
 import threading

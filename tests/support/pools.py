@@ -1,7 +1,5 @@
 """Small disks that mergerfs shows as one."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import subprocess

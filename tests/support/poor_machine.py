@@ -1,7 +1,5 @@
 """For tests that need programs or rights that not every machine has."""
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """A file system that loses what a power cut would take: a loop device, shut down without writing its cache back."""
 
-from __future__ import annotations
-
 import fcntl
 import os
 import shutil

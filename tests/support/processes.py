@@ -1,7 +1,5 @@
 """What the processes of a home use of its machine."""
 
-from __future__ import annotations
-
 import json
 import time
 from contextlib import suppress

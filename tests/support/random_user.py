@@ -1,7 +1,5 @@
 """A user who changes a small tree at random, through a mount and with the commands of its home."""
 
-from __future__ import annotations
-
 import os
 import re
 import shutil

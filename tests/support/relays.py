@@ -1,7 +1,5 @@
 """A relay of TCP connections in a thread of the test, as any box between two homes could be; it may mean harm."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import threading

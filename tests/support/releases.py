@@ -1,7 +1,5 @@
 """Earlier releases of the program, from this repository's history, to be run beside today's."""
 
-from __future__ import annotations
-
 import io
 import subprocess
 import tarfile

@@ -1,7 +1,5 @@
 """The status report of a catalogue, without a running coordinator."""
 
-from __future__ import annotations
-
 from types import SimpleNamespace
 from typing import Any, cast
 

@@ -6,8 +6,6 @@ forget_connections(net.router("alice"))      as at a restart
 with port_opener(net.router("alice"), tmp_path): ...     UPnP, NAT-PMP and PCP
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import shutil

@@ -1,7 +1,5 @@
 """An S3 server on loopback that fails on demand."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Iterator
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer

@@ -1,7 +1,5 @@
 """Seeds of a test that finds little more with many than with few: the first run each time, the others in `--long`."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Homes that share a process verify the same entries: 7 % of the time of the tests with several catalogues."""
 
-from __future__ import annotations
-
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PublicKey
 
 from collective.catalog.entries.entry import ParsedEntry, verify_signature

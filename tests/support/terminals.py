@@ -1,7 +1,5 @@
 """Commands that speak with a person: run in a terminal of their own, and answered as they ask."""
 
-from __future__ import annotations
-
 import os
 import pty
 import re

@@ -6,8 +6,6 @@
 Each home is one network namespace with one device for each line; traffic never leaves them.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import subprocess

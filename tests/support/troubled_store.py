@@ -6,8 +6,6 @@
 `done` counts its tricks by name. Each spell of SPELL_SECONDS has its own share of requests that fail, up to all.
 """
 
-from __future__ import annotations
-
 import ctypes
 import http.client
 import os
@@ -49,7 +47,7 @@ class _Handler(BaseHTTPRequestHandler):
             upstream.request(self.command, self.path, body, dict(self.headers))
             answer = upstream.getresponse()
             content = answer.read()
-        except (OSError, http.client.HTTPException):
+        except OSError, http.client.HTTPException:
             return self._refuse(502)
         finally:
             upstream.close()

@@ -1,7 +1,5 @@
 """What systemd does with a unit of `deploy/systemd`, as far as the tests need it."""
 
-from __future__ import annotations
-
 import re
 import shlex
 import socket

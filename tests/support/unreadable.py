@@ -1,7 +1,5 @@
 """Makes one path fail, also for root."""
 
-from __future__ import annotations
-
 import errno
 import io
 import os

@@ -1,7 +1,5 @@
 """A program that saves into a folder as programs do, and remembers what it was told is safe."""
 
-from __future__ import annotations
-
 import hashlib
 import os
 import random

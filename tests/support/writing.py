@@ -1,7 +1,5 @@
 """Members whose coordinators hand changes to each other, in one process: real catalogues, real services, no network."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 from collections.abc import Callable, Sequence

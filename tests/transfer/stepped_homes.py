@@ -4,8 +4,6 @@ Placement, sending, repair, pins and deletion are the product's. Entries are han
 holds chunk ids alone.
 """
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import nullcontext
 from pathlib import Path

@@ -3,8 +3,6 @@
 Each seed leaves out some kinds of action (swarm testing), so that the others meet more often.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterator
 from contextlib import closing, suppress

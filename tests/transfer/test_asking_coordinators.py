@@ -1,7 +1,5 @@
 """Where another member's nodes are dialled, by the place where its coordinator answers."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Any
 

@@ -1,8 +1,6 @@
 """The path of a byte: into encrypted chunks on a node, and back from whoever holds them; tickets, failover,
 hostility."""
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import os

@@ -1,7 +1,5 @@
 """Bytes that come with a read ticket: all of a small file, the first segment of others, and when they are asked for."""
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 from types import SimpleNamespace

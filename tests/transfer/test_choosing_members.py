@@ -1,7 +1,5 @@
 """Which homes a new file's copies go to."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any, cast

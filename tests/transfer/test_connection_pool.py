@@ -1,7 +1,5 @@
 """Data connections to one node over several paths: a silent one is overtaken, a lost one replaced."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from typing import Any, cast

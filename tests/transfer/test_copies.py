@@ -1,7 +1,5 @@
 """Copies from the owner's list to what the host states: many at a time, and nobody waits for anybody else."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 from collections.abc import Callable, Iterator, Sequence

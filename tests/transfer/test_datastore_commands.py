@@ -1,7 +1,5 @@
 """What people are told when they make a DataStore or give rights."""
 
-from __future__ import annotations
-
 import itertools
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager

@@ -1,7 +1,5 @@
 """When a round of deletion that had to stop is tried again."""
 
-from __future__ import annotations
-
 from types import SimpleNamespace
 from typing import Any
 from unittest.mock import AsyncMock

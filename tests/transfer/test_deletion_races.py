@@ -1,7 +1,5 @@
 """What happens elsewhere, or fails, while contents are released and chunks deleted."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any
 from unittest.mock import AsyncMock, Mock

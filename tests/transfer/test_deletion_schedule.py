@@ -1,7 +1,5 @@
 """When rounds of deletion take place, also at homes that run for a part of the day."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Set
 from contextlib import suppress
 from typing import Any

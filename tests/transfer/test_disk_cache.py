@@ -1,7 +1,5 @@
 """Reading through the disk cache, with real nodes behind it."""
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import os

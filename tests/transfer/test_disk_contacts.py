@@ -1,7 +1,5 @@
 """The list of contacts on the disk of a coordinator's own node."""
 
-from __future__ import annotations
-
 import threading
 from pathlib import Path
 from unittest.mock import Mock, patch

@@ -1,7 +1,5 @@
 """An edit of a large content sends what it changed, and the writer's node holds all of it afterwards."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Sequence
 

@@ -1,7 +1,5 @@
 """The change notifier: no waiter misses a change, and a stream of changes is looked at in portions."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

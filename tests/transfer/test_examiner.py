@@ -1,7 +1,5 @@
 """What another home states to hold counts once it has shown it, in the owner's catalogue and in where copies go."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from dataclasses import replace
 from itertools import chain, repeat

@@ -4,8 +4,6 @@ An exception that a local variable refers to keeps the frames it came through, a
 comes by. That counts objects, not bytes: a thousand failures with 8 MiB each fit between two of its rounds.
 """
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import os

@@ -1,7 +1,5 @@
 """How much is fetched at once, over a line in virtual time."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Coroutine
 from contextlib import AsyncExitStack

@@ -1,7 +1,5 @@
 """Where a member is looked for, in which order and how often; and what is kept of a place that nobody told."""
 
-from __future__ import annotations
-
 import errno
 from collections.abc import Iterator, Sequence
 from itertools import pairwise

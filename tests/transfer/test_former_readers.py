@@ -1,7 +1,5 @@
 """Snapshots of a DataStore's feed: who may not read it gets the public part, and no key that opens the other."""
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 from types import SimpleNamespace

@@ -1,7 +1,5 @@
 """Changes to another member's DataStore: queued while it is away, sent in order, never dropped, never done twice."""
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import sqlite3

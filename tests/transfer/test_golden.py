@@ -1,7 +1,5 @@
 """The bytes of calls that nodes and coordinators of different versions exchange stay what they are."""
 
-from __future__ import annotations
-
 import pytest
 from google.protobuf.message import Message
 

@@ -1,7 +1,5 @@
 """Gossip carries entries: a member is on the list of contacts before it gets any (docs/protocol/feeds.md)."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterator
 from pathlib import Path

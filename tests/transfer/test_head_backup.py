@@ -1,7 +1,5 @@
 """What the coordinator logs about a node that does not keep the heads of its feeds."""
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 from types import SimpleNamespace

@@ -1,7 +1,5 @@
 """How soon a reader asks the second holder, in virtual time, and what it reports when a holder fails."""
 
-from __future__ import annotations
-
 import asyncio
 from unittest.mock import AsyncMock, Mock, patch
 

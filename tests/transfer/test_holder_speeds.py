@@ -1,7 +1,5 @@
 """Two distant holders: the faster one is found, and no byte is fetched twice because a line is slow."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 from collections import Counter

@@ -1,7 +1,5 @@
 """A node whose disk does not answer."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import threading

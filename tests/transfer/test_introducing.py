@@ -1,7 +1,5 @@
 """PeerConnect: asked once in each life of a member, believed as far as the certificates go."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from dataclasses import dataclass, field
 from pathlib import Path

@@ -1,7 +1,5 @@
 """What is pinned comes to this home, also when the homes that have it are away at first."""
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 from types import SimpleNamespace

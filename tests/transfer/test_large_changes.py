@@ -1,7 +1,5 @@
 """Folders with thousands of names are removed and copied in turns: what others change goes in between."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """The brain of directory leases, with a driven clock: who may change what from memory, and that two never may."""
 
-from __future__ import annotations
-
 import heapq
 import itertools
 import stat

@@ -1,7 +1,5 @@
 """How much is on its way from a home, on lines of each kind."""
 
-from __future__ import annotations
-
 import pytest
 
 from collective.core.sizes import KIB, MIB

@@ -1,7 +1,5 @@
 """The background work of a home does not grow with the DataStores of others."""
 
-from __future__ import annotations
-
 from contextlib import closing
 from pathlib import Path
 from unittest.mock import Mock, patch

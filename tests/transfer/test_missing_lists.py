@@ -1,7 +1,5 @@
 """A version whose list of chunks is missing keeps what it may list, and stops no other deletion."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterator
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Names reserved for operations on their way: each goes to the operation that has it, and two never have one."""
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import heapq

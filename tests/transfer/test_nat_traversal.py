@@ -1,7 +1,5 @@
 """Which indirect path a new connection takes, and how soon, in virtual time."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import Awaitable, Callable, Iterator

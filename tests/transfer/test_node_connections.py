@@ -1,7 +1,5 @@
 """A coordinator's connections to its own nodes: one that is given up is closed, when no call uses it any more."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from pathlib import Path

@@ -1,7 +1,5 @@
 """A storage node is emptied: its chunks move to the home's other nodes, and none is ever on neither."""
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import math

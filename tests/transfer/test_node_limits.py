@@ -1,7 +1,5 @@
 """What a node's owner allows it: chunks written and read at once, and how much of the page cache they may fill."""
 
-from __future__ import annotations
-
 import asyncio
 import ctypes
 import mmap

@@ -1,7 +1,5 @@
 """Which files leave a home's fast storage node while it is nearly full."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable, Sequence
 from pathlib import Path
 from types import SimpleNamespace

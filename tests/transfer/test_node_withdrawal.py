@@ -1,7 +1,5 @@
 """What a user is told before a storage node is revoked."""
 
-from __future__ import annotations
-
 from typing import Any
 from unittest.mock import AsyncMock
 

@@ -1,7 +1,5 @@
 """A member's own nodes at its coordinator: where they are dialled, what a repeated registration changes."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable
 from dataclasses import replace

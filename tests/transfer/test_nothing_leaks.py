@@ -5,8 +5,6 @@ one is still there. Who may read tells them apart at once; everybody else gets t
 last word of an error.
 """
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 from collections.abc import Iterator

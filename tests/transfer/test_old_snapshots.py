@@ -1,7 +1,5 @@
 """Followers of DataStores that have had several snapshots, while rights and holders changed."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator, Iterator
 from pathlib import Path
 from unittest.mock import AsyncMock, Mock, patch

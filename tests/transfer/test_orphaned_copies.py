@@ -1,7 +1,5 @@
 """A host looks after its copies of a removed member's DataStores."""
 
-from __future__ import annotations
-
 from contextlib import closing
 from pathlib import Path
 from unittest.mock import AsyncMock, Mock

@@ -1,7 +1,5 @@
 """What dead mounts left: when the coordinator has to wait for a recovery process, and when it does not."""
 
-from __future__ import annotations
-
 from collective.transfer.writes.lease_table import TERM_SECONDS
 from collective.transfer.writes.orphaned_journals import OrphanedJournals
 

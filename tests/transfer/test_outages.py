@@ -1,7 +1,5 @@
 """Reading while a coordinator or a node is away: tickets that last, disks that are read beside a stopped node."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 from collections import Counter

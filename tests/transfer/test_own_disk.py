@@ -1,7 +1,5 @@
 """A home reads the disks of its own machine past the node, and also while its coordinator or node is silent."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import threading

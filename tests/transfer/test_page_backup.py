@@ -1,7 +1,5 @@
 """The copy of the database's pages on the node's disk, or in its bucket."""
 
-from __future__ import annotations
-
 import errno
 import itertools
 import os

@@ -1,7 +1,5 @@
 """Lists of chunks that went with a home's database are had back from the other holders."""
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """Paths that are not in use are dialled now and then, so that their latency is known."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from typing import Any

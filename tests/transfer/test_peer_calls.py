@@ -1,7 +1,5 @@
 """Calls of another member's coordinator: by data connection where there is one, else by gRPC."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from collections.abc import Sequence

@@ -1,7 +1,5 @@
 """What homes store for each other is told as it is."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from support.catalogs import TestFederation, put_versions

@@ -1,7 +1,5 @@
 """One pull after the other: what comes of entries that do not stand here."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import shutil

@@ -1,7 +1,5 @@
 """Questions that find out which copies are not there. A holder here is the set of versions that it really has."""
 
-from __future__ import annotations
-
 from collections import Counter, deque
 from collections.abc import Callable
 from random import Random

@@ -1,7 +1,5 @@
 """A member is asked to dial the addresses of this home."""
 
-from __future__ import annotations
-
 from types import SimpleNamespace
 from typing import Any
 from unittest.mock import AsyncMock, Mock

@@ -1,7 +1,5 @@
 """A holder with several disks: readers go straight to the node that has the chunks."""
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 from unittest.mock import AsyncMock, Mock

@@ -1,7 +1,5 @@
 """Recalls of a lease service whose mount answers at once, and is quick to take leases again."""
 
-from __future__ import annotations
-
 import asyncio
 from types import SimpleNamespace
 

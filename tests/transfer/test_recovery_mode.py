@@ -1,8 +1,6 @@
 """Writing to one's own DataStores in recovery mode: queued and shown at once, signed in order when the doubt is
 over."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Callable
 from functools import partial

@@ -1,7 +1,5 @@
 """Refused files keep their names and contents together, and stay readable at the home that wrote them."""
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import itertools

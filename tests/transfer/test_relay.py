@@ -1,7 +1,5 @@
 """A coordinator in the place of its nodes: the same bytes, the same refusals, when nobody else can dial the node."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 from collections.abc import AsyncIterator

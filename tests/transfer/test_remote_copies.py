@@ -1,7 +1,5 @@
 """Which holders send how much of a file, over lines in virtual time."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from types import SimpleNamespace

@@ -1,7 +1,5 @@
 """Homes that wait to be called back: who may ask for what, how much of it, and what comes of lies."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import socket

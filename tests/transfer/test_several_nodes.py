@@ -1,7 +1,5 @@
 """Writing in a home with several nodes, of which one may be suspended. In virtual time."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import AsyncExitStack, aclosing, nullcontext

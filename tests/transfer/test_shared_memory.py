@@ -1,7 +1,5 @@
 """Large chunks go to a node of the same machine in shared memory, and over the connection where that does not work."""
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import os

@@ -1,7 +1,5 @@
 """Short reads: one or two segments by the way that is known, and the long way whenever that fails."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 import os

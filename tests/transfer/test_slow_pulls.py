@@ -1,7 +1,5 @@
 """Pulls over a congested line, with the timeouts of a data connection. In virtual time."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from unittest.mock import AsyncMock, Mock

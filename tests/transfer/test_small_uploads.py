@@ -35,7 +35,7 @@ async def test_fifty_chunks_take_a_few_calls(world, monkeypatch):
 
     monkeypatch.setattr(DataConnection, "call", counted)
     async with aclosing(client):
-        assert all(await asyncio.gather(*map(client.send, chunks, chunks.values())))
+        assert all(await asyncio.gather(*map(client.send, chunks, chunks.values(), strict=True)))
         assert 0 < len(methods) <= 5
         assert await client.present([(id_, encrypted_size(SIZE)) for id_ in chunks], check=True) == set(chunks)
 
@@ -44,7 +44,7 @@ async def test_a_refused_chunk_fails_only_its_own_upload(world):
     client, chunks = client_and_chunks(world, await world.node("alice"), 3)
     list(chunks.values())[1][100] ^= 1
     async with aclosing(client):
-        results = await asyncio.gather(*map(client.send, chunks, chunks.values()), return_exceptions=True)
+        results = await asyncio.gather(*map(client.send, chunks, chunks.values(), strict=True), return_exceptions=True)
         assert [type(result) for result in results] == [bool, Corrupt, bool]
         assert await client.present([(id_, encrypted_size(SIZE)) for id_ in chunks], check=True) == set(
             list(chunks)[::2]

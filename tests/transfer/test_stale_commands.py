@@ -1,7 +1,5 @@
 """Commands at a home whose database lacks changes."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from typing import Any
 from unittest.mock import AsyncMock, Mock

@@ -1,7 +1,5 @@
 """Handing changes in at one's own coordinator: sound or not, one entry for who waits together, nothing twice."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import AbstractAsyncContextManager
 from typing import Any, cast

@@ -1,7 +1,5 @@
 """Copies beyond those asked for go, and only when enough others are there."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Small files that a coordinator fetches at the same time share a call, and fail one by one."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Coroutine, Iterable
 from typing import Any
@@ -71,7 +69,11 @@ def test_calls_for_many_files_overlap() -> None:
 
 def test_other_holders_and_datastores_share_no_call() -> None:
     friend = Friend()
-    assert together(map(friend.read, FILES, ["bob", "bob", "carol"], [b"a", b"b", b"a"])) == friend.alone == FILES
+    assert (
+        together(map(friend.read, FILES, ["bob", "bob", "carol"], [b"a", b"b", b"a"], strict=True))
+        == friend.alone
+        == FILES
+    )
 
 
 @pytest.mark.parametrize(("seconds", "batches"), [(0.04, [FILES]), (0.3, [])])
@@ -101,7 +103,7 @@ def test_a_holder_that_hangs_costs_one_timeout() -> None:
 
 def test_the_others_go_on_when_the_first_caller_is_cancelled() -> None:
     reads = map(Friend(seconds=1).read, FILES)
-    assert together(map(asyncio.wait_for, reads, [0.5, 9, 9])) == [TimeoutError, *FILES[1:]]
+    assert together(map(asyncio.wait_for, reads, [0.5, 9, 9], strict=True)) == [TimeoutError, *FILES[1:]]
 
 
 def test_files_that_waited_for_the_status_of_a_node_still_share_a_call() -> None:

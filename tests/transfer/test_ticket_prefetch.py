@@ -1,7 +1,5 @@
 """Tickets of files that will probably be opened: fetched many at once, used once, reported to who gave them."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """An upload that is cancelled ends, whatever it met before: a mount of a full home could not be unmounted."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 from collections.abc import Sequence

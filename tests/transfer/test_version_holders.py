@@ -1,7 +1,5 @@
 """Which home a version is read from."""
 
-from __future__ import annotations
-
 from types import SimpleNamespace
 from typing import Any, cast
 from unittest.mock import Mock

@@ -1,7 +1,5 @@
 """How much of one file `get` and `warm` ask for at once."""
 
-from __future__ import annotations
-
 import asyncio
 import io
 import os

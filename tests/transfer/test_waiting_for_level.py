@@ -1,7 +1,5 @@
 """How long a program waits for a second home to have what it wrote."""
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 from typing import Any, cast

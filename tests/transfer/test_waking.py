@@ -1,7 +1,5 @@
 """The way back of entries that an epoch left behind, as the wire sees it: what is kept, what is refused."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterator
 from pathlib import Path

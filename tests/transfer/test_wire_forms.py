@@ -1,8 +1,6 @@
 """The bytes of what mounts and coordinators say about leases and numbers (docs/protocol/data-connections.md): they
 stay."""
 
-from __future__ import annotations
-
 import pytest
 from google.protobuf.message import Message
 

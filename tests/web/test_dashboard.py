@@ -1,7 +1,5 @@
 """The dashboard says whether everything is safe, to whoever has the link, and shows text as text."""
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import AsyncIterator

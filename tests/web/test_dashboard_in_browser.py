@@ -1,7 +1,5 @@
 """The dashboard in a real browser: nothing is cut off or overlaps on a phone and on a desk, and it stays up to date."""
 
-from __future__ import annotations
-
 import shutil
 from collections.abc import AsyncIterator
 

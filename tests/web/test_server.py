@@ -1,7 +1,5 @@
 """The web server: who may ask, what probes and Prometheus get, and that it costs nothing until somebody comes."""
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import subprocess

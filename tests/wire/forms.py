@@ -5,8 +5,6 @@
 Run it after adding to a .proto file. It never changes bytes: versions before sent and stored them.
 """
 
-from __future__ import annotations
-
 import json
 import sys
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """What is sent and stored keeps its bytes, and what a later version adds harms nobody who does not know it."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 

@@ -1,12 +1,9 @@
 """What the services that admit, enrol and remove know of the home that they work for."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 from pathlib import Path
-from typing import TypeVar
 
 from cryptography import x509
 from google.protobuf.message import Message
@@ -18,8 +15,6 @@ from collective.core.observe import Observer
 from collective.core.tasks import finish
 from collective.identity import fingerprint
 from collective.wire import admission_pb2, feed_pb2
-
-Result = TypeVar("Result")
 
 
 @dataclass(frozen=True)
@@ -38,7 +33,7 @@ class AdmittingHome:
         """The domain of a member that a user named by its name, domain or identity. Raises: Refused."""
         return named_member(member, self.federation_domain)
 
-    async def change(self, catalog: Catalog, change: Callable[[], Result]) -> Result:
+    async def change[Result](self, catalog: Catalog, change: Callable[[], Result]) -> Result:
         """Make a change on the writer thread, and put it in force, also when the command is interrupted meanwhile."""
         try:
             return await finish(asyncio.ensure_future(catalog.write(change)))

@@ -1,7 +1,5 @@
 """Founding: a root, a first member, and the first entries of their feeds, all in one home."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 from contextlib import closing
 from pathlib import Path

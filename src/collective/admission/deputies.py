@@ -1,7 +1,5 @@
 """A federation outlives the home that founded it: deputies have the root's key, and one of them takes over."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
 

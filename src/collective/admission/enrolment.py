@@ -1,7 +1,5 @@
 """Further machines of one home: creates a code for each, and issues a certificate to the machine that presents it."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from cryptography import x509

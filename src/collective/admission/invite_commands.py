@@ -1,7 +1,5 @@
 """The commands of a home's owner about invites: create, list and revoke them, confirm who joined, name a successor."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from dataclasses import dataclass
 

@@ -6,8 +6,6 @@
 Every step may be repeated: the same request gets the same admission, and counts as one use.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass
 from hashlib import sha256
@@ -113,7 +111,7 @@ class InviteService:
                 reply.bundle = await self.admit(request)
             else:
                 reply.bundle = (await self.forward(signer, request)).bundle
-        except (Unreachable, NotFound):  # away, in recovery mode, or the invite has not arrived there yet
+        except Unreachable, NotFound:  # away, in recovery mode, or the invite has not arrived there yet
             reply.waiting_for = member_identity(signer)
 
     async def admit(self, request: admission_pb2.AdmitRequest) -> bytes:

@@ -5,8 +5,6 @@ must show a coordinator's certificate under that root. So a wrong or malicious s
 to it. It could not relay the request to another federation either: the request names the federation.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from hashlib import sha256
 from pathlib import Path

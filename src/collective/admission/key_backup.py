@@ -4,8 +4,6 @@ recovery setup --public half of the words' key--> make_backup --> KeyBackup in t
 recover --the words--> open_backup --> furnish_again: the same member, with new keys for its connections
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from hashlib import sha256
 from pathlib import Path

@@ -8,8 +8,6 @@ Nothing is deleted or revoked: a member that left is still a member, whose certi
 removes it. Others show its state as `left` instead of `dead` (gossip/membership).
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable, Iterable, Iterator, Set
 from dataclasses import dataclass

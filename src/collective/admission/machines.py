@@ -1,7 +1,5 @@
 """The further machines of this home and their keys: what `enroll revoke` needs to know, also after a lost database."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import suppress
 from pathlib import Path

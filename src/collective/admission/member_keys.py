@@ -1,7 +1,5 @@
 """The keys and certificates of one home: issued once from its member CA, opened at every start."""
 
-from __future__ import annotations
-
 import os
 from dataclasses import dataclass
 from pathlib import Path

@@ -7,14 +7,11 @@ creates the member CA's key too and puts it into the bundle, with a warning: for
 command does that (`bundle_with_key`); those of earlier versions leave it to the coordinator.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import closing, contextmanager
 from dataclasses import dataclass
 from hashlib import sha256
 from pathlib import Path
-from typing import TypeVar
 
 from cryptography import x509
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
@@ -42,7 +39,6 @@ from collective.identity.renewal import take_authorities
 from collective.net.methods import Caller
 from collective.wire import admission_pb2, control_pb2, feed_pb2
 
-_Form = TypeVar("_Form", admission_pb2.JoinRequest, admission_pb2.Bundle, admission_pb2.BackedUpKeys)
 FORMAT = 1
 ROOT_FEED_BYTES = 64 << 20
 MADE_BY = {
@@ -88,7 +84,7 @@ def bundle_with_key(
     asked = admission_pb2.JoinRequest(format=FORMAT, member_domain=domain, csr=csr.public_bytes(Encoding.DER))
     try:
         reply = ask(control_pb2.BundleRequest(join_request=asked.SerializeToString()))
-    except (Conflict, Refused):
+    except Conflict, Refused:
         if not is_repeated:
             path.unlink(missing_ok=True)
         raise
@@ -243,7 +239,9 @@ def _member_key(bundle: admission_pb2.Bundle) -> PrivateKeyTypes:
         raise Corrupt("the key in the bundle is broken", "have the bundle carried here again") from error
 
 
-def parse_form(message: _Form, raw: bytes, what: str) -> _Form:
+def parse_form[Form: (admission_pb2.JoinRequest, admission_pb2.Bundle, admission_pb2.BackedUpKeys)](
+    message: Form, raw: bytes, what: str
+) -> Form:
     """A message with a form number. Raises: Corrupt, Misconfigured."""
     try:
         message.ParseFromString(raw)

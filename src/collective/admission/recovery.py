@@ -7,8 +7,6 @@ Both are needed: the code yields only the encrypted backup, and the words only i
 asked.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
 

@@ -4,8 +4,6 @@ The losses are listed before anything is done. After a removal every home refuse
 tickets and signatures, and the DataStores that it could read get new keys.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable, Iterator, Sequence, Set
 from dataclasses import dataclass

@@ -6,8 +6,6 @@ Versions keep their manifests and keys. Each layout lists an existing holder fir
 member counts as a holder at once and no byte is sent again. Earlier contents are not taken over.
 """
 
-from __future__ import annotations
-
 import stat
 from collections.abc import Iterator
 from dataclasses import dataclass, field

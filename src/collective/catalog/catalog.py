@@ -1,11 +1,9 @@
 """One home's catalogue, open for writing."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 from functools import partial
 from pathlib import Path
-from typing import Concatenate, ParamSpec, Protocol, TypeVar
+from typing import Concatenate, Protocol
 
 from cryptography import x509
 
@@ -20,17 +18,14 @@ from collective.catalog.queries.reader import Reader
 from collective.core.clock import Clock
 from collective.core.observe import SILENT, Observer
 
-P = ParamSpec("P")
-Result = TypeVar("Result")
-
 
 class Write(Protocol):
     """Runs a change of the catalogue on its one writer thread, and gives its result."""
 
-    def __call__(self, change: Callable[[], Result], /) -> Awaitable[Result]: ...
+    def __call__[Result](self, change: Callable[[], Result], /) -> Awaitable[Result]: ...
 
 
-async def in_place(change: Callable[[], Result]) -> Result:
+async def in_place[Result](change: Callable[[], Result]) -> Result:
     """A `Write` for a process that does nothing else meanwhile."""
     return change()
 
@@ -69,7 +64,7 @@ class Catalog:
         self.file_counts = FileCounts(self.database, clock)
         self.notifier = ChangeNotifier(self.reader.change_counter)
 
-    async def change(
+    async def change[**P, Result](
         self, change: Callable[Concatenate[FeedWriter, P], Result], /, *args: P.args, **kwargs: P.kwargs
     ) -> Result:
         """Make a change on the one writer thread, then wake the waiters."""

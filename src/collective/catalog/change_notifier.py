@@ -5,8 +5,6 @@ reads the change counter once for all waiters, and `rounds`, the loop of all bac
 the first change is handled at once, and those that arrive during the rest are handled together.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 from collections.abc import Awaitable, Callable

@@ -6,8 +6,6 @@ chunk. Keys differ by DataStore, so an honest home refers to no other chunk. A c
 listed it here.
 """
 
-from __future__ import annotations
-
 import sqlite3
 import threading
 from collections.abc import Container, Iterable

@@ -1,7 +1,5 @@
 """Creates DataStores and grants rights in them; maintains this home's own: hosts, wrapped keys, new keys."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterable, Mapping
 from contextlib import suppress

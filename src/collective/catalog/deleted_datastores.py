@@ -4,8 +4,6 @@ It moves to a path that no tree shows: `/.deleted/ID/media`. Its hosts go on fol
 contents they may delete. Until then the deletion can be undone. Its grants move there with it, and come back.
 """
 
-from __future__ import annotations
-
 from shlex import quote
 
 from collective.catalog.datastores import own_datastore_at, rename_datastore

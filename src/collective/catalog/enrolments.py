@@ -1,7 +1,5 @@
 """Codes with which further machines join this home. They are stored at this home only, and admit one machine each."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from collective.catalog.feeds.writer import FeedWriter

@@ -5,8 +5,6 @@ Triggers of the connection that writes note the parts that a change touches, and
 temporary, of this process alone: nothing is stored, and the first question reads everything once.
 """
 
-from __future__ import annotations
-
 import stat
 import threading
 from collections import defaultdict

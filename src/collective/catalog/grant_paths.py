@@ -5,8 +5,6 @@ path. The owner therefore moves grants with ordinary operations, in the transact
 deletion is a move to a hidden path. DataStores below the old path keep their rights, by grants of their own.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterator, Sequence
 from copy import deepcopy

@@ -1,7 +1,5 @@
 """Which homes hold which versions: the statements of this home, and the copies that its own DataStores lack."""
 
-from __future__ import annotations
-
 import json
 import math
 from collections import Counter

@@ -4,8 +4,6 @@ The daily deletion round (transfer/deletion) counts them on this home's nodes, a
 record tells other homes how much space is free.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from collective.catalog.feeds.writer import FeedWriter

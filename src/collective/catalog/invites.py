@@ -4,8 +4,6 @@ An invite is published in the inviter's feed. The root feed records its use and 
 writes the grants. Validity is checked in the transaction that records the use, so one use admits one home.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from dataclasses import dataclass
 from hashlib import sha256

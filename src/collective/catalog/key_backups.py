@@ -1,7 +1,5 @@
 """Questions about members' key backups, and about which homes were asked for them."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass
 

@@ -4,8 +4,6 @@ They go into a folder of their own, under new inode numbers. The adopter may hav
 stolen home signed must replace nothing.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from dataclasses import dataclass, field
 

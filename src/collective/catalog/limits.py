@@ -1,7 +1,5 @@
 """What an owner set for a DataStore beside its copies: how long old contents are kept, append-only, quotas."""
 
-from __future__ import annotations
-
 from collective.core.address import member_identity
 from collective.core.errors import Refused
 from collective.wire import control_pb2, feed_pb2

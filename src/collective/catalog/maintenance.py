@@ -1,7 +1,5 @@
 """Background maintenance of a home's catalogue: each function does what is due, and says whether anything changed."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from collective.catalog import datastores, holdings, rights

@@ -1,7 +1,5 @@
 """What the catalogue answers with: members, DataStores, nodes of the tree, contents."""
 
-from __future__ import annotations
-
 import stat
 import unicodedata
 import zlib
@@ -9,7 +7,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from shlex import quote
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple
 
 from cryptography import x509
 from google.protobuf.message import DecodeError
@@ -25,7 +23,6 @@ DAMAGED_ROW_HINT = (
     " (the manual: A broken database)"
 )
 DELETED = b"/.deleted"  # the parent path of deleted DataStores; earlier releases show them there, empty
-_AnyNode = TypeVar("_AnyNode")
 
 
 @dataclass(frozen=True)
@@ -278,9 +275,9 @@ def lookalike_hint(name: bytes, find: Callable[[bytes], object]) -> str:
     return ""
 
 
-def folder_entries(
-    page_of: Callable[[int, bytes], Sequence[tuple[bytes, _AnyNode]]], ino: int
-) -> Iterator[tuple[bytes, _AnyNode]]:
+def folder_entries[AnyNode](
+    page_of: Callable[[int, bytes], Sequence[tuple[bytes, AnyNode]]], ino: int
+) -> Iterator[tuple[bytes, AnyNode]]:
     """All names in a folder, in order, read page by page. `page_of`: a tree's `list`."""
     after = b""
     while page := page_of(ino, after):

@@ -5,8 +5,6 @@ components hold all rights. Only grants in the owner's own feed count, and only 
 the home that judges.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 

@@ -4,8 +4,6 @@ a challenge.
 Results are neither signed nor sent: each owner makes its own challenges and stores the results.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Sequence
 from itertools import groupby
 from typing import NamedTuple

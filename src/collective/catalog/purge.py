@@ -1,7 +1,5 @@
 """Gives up this home's copies of a removed member's DataStores, which no owner can release any more."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Container, Iterator, Set
 

@@ -5,8 +5,6 @@ its own grant, with the giver's name, and withdraws it when the giver has lost t
 be passed on: two members could otherwise keep each other's access alive.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Container, Iterator, Sequence
 from copy import deepcopy

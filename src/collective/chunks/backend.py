@@ -1,7 +1,5 @@
 """What a store keeps its chunks on: a disk's folder (`Disk`) or a bucket of an object store (`Bucket`)."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 from contextlib import AbstractContextManager
 from pathlib import Path

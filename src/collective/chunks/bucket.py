@@ -13,8 +13,6 @@ other errors mean that the store cannot be reached.
 Source: docs/protocol/chunks.md.
 """
 
-from __future__ import annotations
-
 import contextlib
 import math
 import re

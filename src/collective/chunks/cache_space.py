@@ -5,8 +5,6 @@ library scan, or a film that is seen once, does not push out what is played ofte
 long as they have at most a quarter.
 """
 
-from __future__ import annotations
-
 import errno
 import fcntl
 import heapq

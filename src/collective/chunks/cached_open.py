@@ -4,8 +4,6 @@ To open a file the kernel looks its folders and the file itself up, on the disk 
 RESOLVE_CACHED it refuses instead (Linux 5.12). Source: openat2(2).
 """
 
-from __future__ import annotations
-
 import ctypes
 import errno
 import os

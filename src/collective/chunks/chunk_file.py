@@ -10,8 +10,6 @@ Large chunks are written past the page cache too, which saves a seventh of the p
 A direct read begins and ends at edges of blocks, so it needs `read_buffer_bytes` its bytes, from the edge of a page on.
 """
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import fcntl

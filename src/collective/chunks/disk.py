@@ -13,8 +13,6 @@ file lies beside its chunk, and the node expects others to add and remove disks,
 Source: docs/protocol/chunks.md.
 """
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import math

@@ -1,7 +1,5 @@
 """Reads chunks from the disks of this machine's storage nodes directly: the nodes may be stopped."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Callable, Sequence
 from contextlib import ExitStack, suppress
@@ -67,5 +65,5 @@ def _beginning(file: OpenFile, id_: bytes, size_bytes: int, segments: int) -> tu
     try:
         encrypted = os.pread(file.descriptor, wanted, 0)
         return (file.hash_list(id_), encrypted) if len(encrypted) == wanted else None
-    except (BrokenFileError, OSError):
+    except BrokenFileError, OSError:
         return None

@@ -1,7 +1,5 @@
 """Times the calls to a disk, to tell a quick disk from a busy one, and a busy one from one that hangs."""
 
-from __future__ import annotations
-
 import contextlib
 import math
 import time

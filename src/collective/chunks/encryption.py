@@ -13,12 +13,9 @@ checks encrypted bytes against the id without the key; a reader checks before de
 key cannot forge. The last mark makes truncation at a segment boundary visible (as in STREAM, Hoang et al. 2015).
 """
 
-from __future__ import annotations
-
 import struct
 from collections.abc import Buffer
 from dataclasses import dataclass
-from typing import TypeAlias
 
 from blake3 import blake3
 from cryptography.exceptions import InvalidTag
@@ -37,7 +34,7 @@ from collective.core.layout import (
 
 HASH_BYTES = 32
 KEY_BYTES = 32  # without the format byte
-SegmentCipher: TypeAlias = AESGCM | ChaCha20Poly1305
+type SegmentCipher = AESGCM | ChaCha20Poly1305
 _ID_CONTEXT = "collective 2026 chunk id 1"
 _SECRET_CONTEXT = b"collective store secret 1\0"
 _NONCE = struct.Struct(">7xIB")

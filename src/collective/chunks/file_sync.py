@@ -6,8 +6,6 @@ it on virtiofs alone. There each file is synced; and since mergerfs does not pas
 file once more under its new name, which makes the name durable on ext4, XFS and btrfs below it.
 """
 
-from __future__ import annotations
-
 import ctypes
 import os
 from collections.abc import Sequence

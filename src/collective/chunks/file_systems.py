@@ -1,7 +1,5 @@
 """Which file system a folder lies on, and whether that is mounted. All calls block."""
 
-from __future__ import annotations
-
 import fcntl
 import os
 from contextlib import suppress

@@ -8,8 +8,6 @@ the kernel may have dropped (Rebello et al., "Can applications recover from fsyn
 error only once, perhaps for a file that is still being written, so after a failure each file is synced individually.
 """
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import os

@@ -1,7 +1,5 @@
 """Signed feed heads that a node keeps for its coordinator: a file each."""
 
-from __future__ import annotations
-
 import re
 import threading
 from collections.abc import Callable

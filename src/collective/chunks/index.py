@@ -3,8 +3,6 @@ much. 36 bytes a chunk, about 150 in a dict: 90 MB for the 2.5 million of a 20 T
 Measured with a million: 1.2 s to load, 3 us to look up, 6 us to add.
 """
 
-from __future__ import annotations
-
 import struct
 from collections.abc import Iterable, Iterator
 

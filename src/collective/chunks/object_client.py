@@ -3,8 +3,6 @@
 A status of 200 proves little: a gateway in front of the store may answer every request with a page of its own.
 """
 
-from __future__ import annotations
-
 import contextlib
 import re
 from collections.abc import Iterator, Sequence

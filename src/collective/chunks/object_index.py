@@ -3,8 +3,6 @@
 A store that answers slowly, or not at all, makes no chunk absent, and a start needs no listing of millions of names.
 """
 
-from __future__ import annotations
-
 import sqlite3
 import threading
 from collections.abc import Iterable

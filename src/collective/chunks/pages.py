@@ -9,8 +9,6 @@ format byte before it. The key of a hole is zero bytes alone. The salt is drawn 
 page keeps its name.
 """
 
-from __future__ import annotations
-
 import struct
 from collections.abc import Sequence
 

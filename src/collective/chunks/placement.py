@@ -12,8 +12,6 @@ score = -w / ln(h), Schindelhauer and Schomaker, "Weighted distributed hash tabl
 | hybrid | first, the only local copy | by load, then as for backup | free bytes |
 """
 
-from __future__ import annotations
-
 import math
 import re
 from collections.abc import Mapping, Sequence

@@ -1,7 +1,5 @@
 """The broken and unreadable chunks of one disk, and the log of why each was set aside."""
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import json
@@ -163,7 +161,7 @@ class Quarantine:
                     except BrokenFileError:
                         pause.begin(time.monotonic())
                         self._bad_segments[path, segment] = pause
-                    except (OSError, NotFound, ValueError):  # also a name without a size
+                    except OSError, NotFound, ValueError:  # also a name without a size
                         continue
         return None
 

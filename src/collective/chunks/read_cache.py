@@ -12,8 +12,6 @@ bytes.
 A file's mtime is the time of its last use. `cache_space` decides what is evicted.
 """
 
-from __future__ import annotations
-
 import os
 import struct
 from collections.abc import Callable, Iterator

@@ -1,8 +1,6 @@
 """Scrubbing: reads every stored chunk from the disk in turn and verifies it, at a bounded rate. Between two
 rounds the disk is left alone, so that it can spin down."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from collective.chunks.store import ChunkStore
@@ -62,7 +60,7 @@ class Scrubber:
             return []
         try:
             self.store.status()
-        except (CollectiveError, OSError):
+        except CollectiveError, OSError:
             return []  # the whole disk fails: its chunks are not broken for that, and keep their turn
         findings = []
         for _ in range(limit):

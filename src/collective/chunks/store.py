@@ -6,8 +6,6 @@ aside with the reason and counts as absent, so that it can be fetched again; onl
 knows which chunks are needed: that is the business of the caller who deletes.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import threading

@@ -1,7 +1,5 @@
 """A circuit breaker for a bucket's writes: when it takes no more chunks, and when a trial write is due."""
 
-from __future__ import annotations
-
 import math
 from dataclasses import dataclass
 

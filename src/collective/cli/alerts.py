@@ -1,7 +1,5 @@
 """`alerts test`: checks that alerts arrive."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 from pathlib import Path
 

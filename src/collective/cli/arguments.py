@@ -1,7 +1,5 @@
 """The arguments and options that commands share: the home, paths in the library, addresses."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import re

@@ -1,7 +1,5 @@
 """`audit`: who changed what, and who opened which file."""
 
-from __future__ import annotations
-
 import datetime
 import json
 import re
@@ -49,7 +47,7 @@ def audit(member: str, path: str, since: str, verify: bool) -> None:
         try:
             document: dict[str, Any] = json.loads(line)
             moment = datetime.datetime.fromisoformat(document["time"]).timestamp()
-        except (ValueError, LookupError, TypeError):
+        except ValueError, LookupError, TypeError:
             continue  # `--verify` names it
         if "event" in document and moment >= earliest and _is_about(document, member, path):
             found.append(document)

@@ -1,7 +1,5 @@
 """Commands that are one call to their home: to its coordinator, or to the home itself while none runs."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from collections.abc import Callable, Iterable, Sequence
@@ -14,7 +12,7 @@ from collective.cli.printing import note
 from collective.core.address import member_domain, member_identity, path_and_owner
 from collective.core.errors import Refused, Unreachable
 from collective.daemon.commands.control import new_commit, open_control
-from collective.daemon.coordinator_calls import CALL_TIMEOUT_SECONDS, CoordinatorCalls, Reply
+from collective.daemon.coordinator_calls import CALL_TIMEOUT_SECONDS, CoordinatorCalls
 from collective.daemon.home_folder import HomeFolder
 from collective.daemon.runtime import run
 from collective.net.commit_paths import flush_before
@@ -26,7 +24,7 @@ REVOKE_SECONDS = 600.0  # the lists of chunks of tens of terabytes are compared
 RESTORE_THEN_COPY = "restore it within its DataStore, then fetch it and put it there"
 
 
-def call(
+def call[Reply: Message](
     home: HomeFolder,
     request: Message,
     reply_type: type[Reply],
@@ -43,7 +41,9 @@ def call(
     return run(ask())
 
 
-def stream(home: HomeFolder, request: Message, reply_type: type[Reply], take: Callable[[Reply], object]) -> None:
+def stream[Reply: Message](
+    home: HomeFolder, request: Message, reply_type: type[Reply], take: Callable[[Reply], object]
+) -> None:
     """Pass each reply to `take` as it arrives. Raises: as `call`."""
 
     async def ask() -> None:

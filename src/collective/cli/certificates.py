@@ -1,7 +1,5 @@
 """`collective federation ca …`: roots, member CAs and components by hand, as files in a folder."""
 
-from __future__ import annotations
-
 import datetime
 from pathlib import Path
 from shlex import quote

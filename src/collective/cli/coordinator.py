@@ -1,7 +1,5 @@
 """`coordinator`: the long-lived process in the foreground."""
 
-from __future__ import annotations
-
 import os
 import shlex
 import sys

@@ -1,7 +1,5 @@
 """`dashboard`: prints the link to the home's web page."""
 
-from __future__ import annotations
-
 import click
 
 from collective.cli.arguments import current_folder

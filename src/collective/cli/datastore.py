@@ -1,7 +1,5 @@
 """`datastore create | list | show | set | rename | adopt | delete`; rights are in `datastore_rights`."""
 
-from __future__ import annotations
-
 from shlex import quote
 from typing import Any
 

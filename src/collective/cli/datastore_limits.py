@@ -1,10 +1,8 @@
 """The options of `datastore create | set` about overflow, retention, append-only and quotas, and how they are shown."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Iterator, Mapping
-from typing import Any, TypeVar
+from typing import Any
 
 import click
 
@@ -18,11 +16,10 @@ from collective.core.sizes import format_count, format_size, parse_duration, par
 from collective.daemon.home import Home
 from collective.wire import control_pb2
 
-_Command = TypeVar("_Command", bound=Callable[..., Any])
 NO_QUOTA = "none"
 
 
-def limit_options(command: _Command) -> _Command:
+def limit_options[Command: Callable[..., Any]](command: Command) -> Command:
     """`--overflow` and what follows; the command passes them on to `settings_request`."""
     options = (
         click.option(

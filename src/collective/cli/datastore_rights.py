@@ -1,7 +1,5 @@
 """`datastore grant | revoke | why`, and how grants are printed."""
 
-from __future__ import annotations
-
 import datetime
 from collections import defaultdict
 from collections.abc import Iterable, Iterator
@@ -139,7 +137,7 @@ def _until_milliseconds(text: str) -> int:
     try:
         moment = datetime.datetime.fromisoformat(text)
         seconds = (moment if moment.tzinfo is not None else moment.astimezone()).timestamp()
-    except (ValueError, OverflowError):
+    except ValueError, OverflowError:
         try:
             seconds = now + parse_duration(text)
         except Misconfigured:

@@ -1,7 +1,5 @@
 """`debug chunks`: how a file is stored."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterator
 

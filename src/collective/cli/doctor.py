@@ -1,7 +1,5 @@
 """`doctor`: checks everything that a home needs, one by one."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import asdict
 from itertools import product
@@ -94,7 +92,7 @@ def _has_own_disk(home: Home) -> bool:
     try:
         with home.reading() as reader:
             record = reader.own_member_record()
-    except (CollectiveError, OSError):  # the checks of database and certificates report it
+    except CollectiveError, OSError:  # the checks of database and certificates report it
         return True
     return not record.ByteSize() or any(node.address.startswith(f"{EMBEDDED_NODE}@") for node in record.nodes)
 

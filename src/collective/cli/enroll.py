@@ -1,7 +1,5 @@
 """`enroll`: further machines of one's own home, by a code."""
 
-from __future__ import annotations
-
 import click
 
 from collective.cli.arguments import Pasted, current_folder, current_home, shown_name, via_option

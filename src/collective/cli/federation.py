@@ -1,7 +1,5 @@
 """`collective federation …`: the group of commands about members and certificates."""
 
-from __future__ import annotations
-
 import click
 
 from collective.cli.lazy import LazyGroup

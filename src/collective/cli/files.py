@@ -1,7 +1,5 @@
 """`put | get | warm`: the commands that move the contents of files."""
 
-from __future__ import annotations
-
 import os
 import sys
 from collections.abc import Iterator, Sequence

@@ -1,7 +1,5 @@
 """`federation init | bundle | join`: the commands that make a home a member."""
 
-from __future__ import annotations
-
 import errno
 import os
 from collections.abc import Iterator, Sequence

@@ -1,7 +1,5 @@
 """`federation invite create | list | confirm | revoke`."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Iterable, Sequence
 from contextlib import suppress

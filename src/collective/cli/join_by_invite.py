@@ -1,7 +1,5 @@
 """`federation join --invite`: the questions a person is asked, at most three; a script is asked none."""
 
-from __future__ import annotations
-
 import contextlib
 import socket
 import sys

@@ -1,7 +1,5 @@
 """A group whose commands are imported when they are called, so that `--help` stays instant."""
 
-from __future__ import annotations
-
 import gc
 import importlib
 

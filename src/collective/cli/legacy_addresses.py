@@ -4,8 +4,6 @@ They are translated here, with a deprecation note: configurations, feeds and cal
 `federation_only` in the home's configuration they are refused.
 """
 
-from __future__ import annotations
-
 from collective.cli.calls import member_domains
 from collective.cli.printing import note
 from collective.core.address import member_identity, validate_domain

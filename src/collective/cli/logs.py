@@ -1,7 +1,5 @@
 """`logs`: the events that this home's processes logged, in one stream."""
 
-from __future__ import annotations
-
 import calendar
 import time
 

@@ -1,7 +1,5 @@
 """`collective`: finds the command, turns errors into one message on stderr and an exit code."""
 
-from __future__ import annotations
-
 import errno
 import io
 import os
@@ -103,7 +101,7 @@ def main(arguments: Sequence[str] | None = None) -> None:
     except click.ClickException as error:
         print_usage(error)
         _leave(error.exit_code)
-    except (KeyboardInterrupt, click.Abort):
+    except KeyboardInterrupt, click.Abort:
         say("interrupted", err=True)
         _leave(130)
     except BrokenPipeError:

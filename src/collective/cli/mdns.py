@@ -3,8 +3,6 @@
 A coordinator of the first release that still runs after an upgrade starts it. Nodes and clients start `--search`.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import signal

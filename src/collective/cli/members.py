@@ -1,7 +1,5 @@
 """`federation members | remove | purge | leave | deputy | take-over`."""
 
-from __future__ import annotations
-
 import click
 
 from collective.cli.arguments import current_folder, current_home

@@ -1,7 +1,5 @@
 """Lets commands wait for this home's mounts."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
 

@@ -1,7 +1,5 @@
 """The hint for a path that was typed as it is in a mount, which the Tab key suggests."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterable, Sequence
 from contextlib import closing, suppress

@@ -1,7 +1,5 @@
 """`mount` and `umount`; and `heir`, which the coordinator starts to send what an ended mount left."""
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 from shlex import quote

@@ -1,7 +1,5 @@
 """`ls | rm | mv | mkdir`: commands on names alone, which only ask the home's coordinator."""
 
-from __future__ import annotations
-
 import json
 import stat
 import sys

@@ -1,7 +1,5 @@
 """`ping`, and `test network`, which disables kinds of paths to a member for a while and shows what happens."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from typing import Any

@@ -4,8 +4,6 @@ The child gets everything on its command line, and loads neither the settings' c
 its start.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import stat

@@ -3,8 +3,6 @@
 The linter refuses `print` and click's own functions in the other modules of this package.
 """
 
-from __future__ import annotations
-
 import io
 import json
 import sys

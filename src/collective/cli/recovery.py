@@ -1,7 +1,5 @@
 """`recovery setup | allow | check` and `recover`: how a home comes back after its machine was lost."""
 
-from __future__ import annotations
-
 import secrets
 import sys
 import time

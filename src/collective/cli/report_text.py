@@ -1,7 +1,5 @@
 """The status report of a home and its paths to other members; the lines that several commands print of them."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterator
 from typing import Any

@@ -1,7 +1,5 @@
 """`restore --at`: sends the request, and prints what it has changed."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from collective.cli.arguments import shown_name

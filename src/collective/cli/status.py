@@ -1,7 +1,5 @@
 """`status`, and `health check`: the same report as an answer and an exit code, for people, scripts and timers."""
 
-from __future__ import annotations
-
 import datetime
 from typing import Any
 

@@ -1,7 +1,5 @@
 """`df`, `layout show`, `node list | drain | scrub | remove`, `pin`, `unpin`: where data lies, and what room is left."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from typing import Any
 

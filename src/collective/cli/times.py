@@ -1,7 +1,5 @@
 """How commands take and show times."""
 
-from __future__ import annotations
-
 import datetime
 
 import click

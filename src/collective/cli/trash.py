@@ -1,7 +1,5 @@
 """`trash list | restore | empty`."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 import click

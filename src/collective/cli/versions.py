@@ -1,7 +1,5 @@
 """`cp | versions | restore | pending`."""
 
-from __future__ import annotations
-
 import os
 import sys
 from collections.abc import Sequence
@@ -60,7 +58,7 @@ def cp(source: str, destination: str, recursive: bool, resume: bool) -> None:
         target += b"/" + source_path.rpartition(b"/")[2]
     try:
         commit(home, is_large=recursive or resume, catch_up=resume, copy_path=change)
-    except (KeyboardInterrupt, Unreachable):
+    except KeyboardInterrupt, Unreachable:
         if recursive or resume:  # the same command again would copy into the folder that this one has made
             words = f"{quote(source)} {quote(shown_name(target, owner))}"
             note(f"a part may be copied. To copy the rest: {home.command_line} cp --resume {words}")

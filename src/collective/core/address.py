@@ -10,8 +10,6 @@ A member has two names of one thing: its domain `alice.media.collective` and its
 (the first label moved before the @).
 """
 
-from __future__ import annotations
-
 import re
 import unicodedata
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """Pauses between attempts: each is twice as long as the one before, up to a limit, and ends early with its cause."""
 
-from __future__ import annotations
-
 
 class Backoff:
     """Exponential back-off for one operation. Without `last_seconds` the pauses do not grow.

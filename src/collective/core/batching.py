@@ -1,19 +1,13 @@
 """Serves concurrent callers with one call, where a call costs much and one more item in it little."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable
-from typing import Generic, TypeVar
 
 from collective.core.backoff import Backoff
 from collective.core.tasks import Tasks, end_all, is_set_within
 
-Item = TypeVar("Item")
-Result = TypeVar("Result")
 
-
-class Batcher(Generic[Item, Result]):
+class Batcher[Item, Result]:
     """Runs `work` on one batch of items at a time. The first item goes at once; the next batch gathers while one runs,
     and during the `pauses` after it, which grow while items keep coming. The number of callers limits its size.
 

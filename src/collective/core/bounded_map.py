@@ -1,15 +1,9 @@
 """A map that forgets."""
 
-from __future__ import annotations
-
 from collections import OrderedDict
-from typing import TypeVar
-
-K = TypeVar("K")
-V = TypeVar("V")
 
 
-class BoundedMap(OrderedDict[K, V]):
+class BoundedMap[K, V](OrderedDict[K, V]):
     """Holds `most` entries: with one more, that goes which was set the longest ago. Reading changes nothing."""
 
     def __init__(self, most: int) -> None:

@@ -1,7 +1,5 @@
 """A pool of large buffers: fresh pages, zeroed by the kernel one by one, are the costliest part of moving bytes."""
 
-from __future__ import annotations
-
 import contextlib
 import mmap
 

@@ -1,7 +1,5 @@
 """Time as an argument: protocol logic takes `now`, its drivers hold a `Clock`."""
 
-from __future__ import annotations
-
 from typing import Protocol
 
 CLOCK_STEP_SECONDS = 60.0  # smaller adjustments happen all the time

@@ -3,8 +3,6 @@
 With uniformly random ids, each new row changes another page of every index, and a commit writes all these pages twice.
 """
 
-from __future__ import annotations
-
 import os
 
 ID_BYTES = 16

@@ -1,7 +1,5 @@
 """Errors of a disk, by what its owner can do about them."""
 
-from __future__ import annotations
-
 import errno
 import os
 import traceback

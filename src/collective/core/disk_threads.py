@@ -1,7 +1,5 @@
 """Threads for calls to a disk that may hang. Such a call cannot be interrupted, so the caller leaves it behind."""
 
-from __future__ import annotations
-
 import errno
 import itertools
 import threading
@@ -10,10 +8,9 @@ from concurrent.futures import Future, ThreadPoolExecutor, wait
 from contextlib import closing, suppress
 from pathlib import Path
 from queue import SimpleQueue
-from typing import Any, TypeVar
+from typing import Any
 
 SPIN_UP_SECONDS = 20.0  # a large disk takes 10 to 15
-T = TypeVar("T")
 
 _overdue: dict[Path, Future[Any]] = {}  # by folder, the last call that was left behind
 
@@ -28,7 +25,7 @@ class DiskThreads:
         self._calls: dict[int, tuple[Future[Any], Callable[[], Any]]] = {}  # by number, until done or cancelled
         self._queue = SimpleQueue[int | None]()
 
-    def submit(self, work: Callable[[], T]) -> Future[T]:
+    def submit[T](self, work: Callable[[], T]) -> Future[T]:
         """A call that is cancelled before it runs frees its buffers at once, even if all threads hang."""
         if self._started < self._count:
             threading.Thread(target=self._serve, name="disk", daemon=True).start()
@@ -80,7 +77,7 @@ def started_pool(count: int, name: str) -> ThreadPoolExecutor:
     return pool
 
 
-def unless_hung(folder: Path, work: Callable[[], T]) -> T:
+def unless_hung[T](folder: Path, work: Callable[[], T]) -> T:
     """The result of a short call to the disk of a folder. At the machine's thread limit it has no timeout.
 
     Raises: what `work` raises; TimeoutError after SPIN_UP_SECONDS, and then at once until that call has returned.

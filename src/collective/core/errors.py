@@ -5,8 +5,6 @@ outside: the exit code of a command, the errno of a file system call, the gRPC s
 (OSError, sqlite3, grpc, ssl) become one of these at the adapter where they arise, nowhere else.
 """
 
-from __future__ import annotations
-
 import copy
 import errno
 import re

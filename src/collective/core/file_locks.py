@@ -1,7 +1,5 @@
 """Locks that show that a process runs. Unlike a pid, they mean the same in every container. Source: flock(2)."""
 
-from __future__ import annotations
-
 import fcntl
 from collections.abc import Iterator
 from contextlib import contextmanager

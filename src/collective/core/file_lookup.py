@@ -4,8 +4,6 @@
 `os.path.exists` answers False after any error, as do `Path.exists`, `is_dir` and `is_file`.
 """
 
-from __future__ import annotations
-
 import fnmatch
 import os
 from pathlib import Path
@@ -15,7 +13,7 @@ def exists(path: Path) -> bool:
     """Follows symbolic links. Raises: OSError when that is not known."""
     try:
         os.stat(path)
-    except (FileNotFoundError, NotADirectoryError):
+    except FileNotFoundError, NotADirectoryError:
         return False
     return True
 
@@ -24,7 +22,7 @@ def list_folder(folder: Path, pattern: str = "*") -> list[Path]:
     """The entries whose names match, in no order; none where there is no such folder. Raises: OSError."""
     try:
         return [folder / name for name in fnmatch.filter(os.listdir(folder), pattern)]
-    except (FileNotFoundError, NotADirectoryError):
+    except FileNotFoundError, NotADirectoryError:
         return []
 
 
@@ -32,5 +30,5 @@ def read_text(path: Path) -> str:
     """Empty for a file that is missing, is no text, or has the zeros that a power cut leaves. Raises: OSError."""
     try:
         return path.read_text().strip("\0")
-    except (FileNotFoundError, NotADirectoryError, ValueError):
+    except FileNotFoundError, NotADirectoryError, ValueError:
         return ""

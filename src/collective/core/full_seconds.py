@@ -4,8 +4,6 @@ An idle processor wakes up once for all of them, instead of once for each. The m
 loop's clock; those of longer pauses are multiples of two or four seconds, so that most seconds pass without any.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 

@@ -1,17 +1,11 @@
 """Finds the bad change of a batch that is refused as a whole."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
-from typing import TypeVar
 
 from collective.core.errors import CollectiveError
 
-Item = TypeVar("Item")
-Answer = TypeVar("Answer")
 
-
-async def in_halves(
+async def in_halves[Item, Answer](
     batch: Sequence[Item], send: Callable[[Sequence[Item]], Awaitable[Answer | CollectiveError]]
 ) -> AsyncIterator[tuple[Sequence[Item], Answer | CollectiveError]]:
     """Send a batch in as few parts as are taken; each part and its answer, in order.

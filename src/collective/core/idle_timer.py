@@ -1,7 +1,5 @@
 """Calls a function when something has not been used for a while."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 

@@ -4,8 +4,6 @@ The standard library's parser names an offset and what it expected. A person who
 wrong there and what to type instead, also for a value that only turns out wrong later (`JsonText.line_of`).
 """
 
-from __future__ import annotations
-
 import json
 import re
 from bisect import bisect_right

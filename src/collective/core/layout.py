@@ -6,8 +6,6 @@ is a hole: it has a size and no id. The public page lists (id, plain size); the 
 Everything here is arithmetic and packing; hashing and encrypting live in `chunks`.
 """
 
-from __future__ import annotations
-
 import struct
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """Times as people type them: `2026-12-01`, `yesterday 18:00`, `3d`."""
 
-from __future__ import annotations
-
 import datetime
 import re
 
@@ -65,7 +63,7 @@ def _date(text: str, now: float) -> float | None:
     try:
         moment = datetime.datetime.fromisoformat(text)
         return _seconds(moment, now) if moment.tzinfo is None else moment.timestamp()
-    except (ValueError, OverflowError):
+    except ValueError, OverflowError:
         return None
 
 
@@ -90,5 +88,5 @@ def _named(words: str, now: datetime.datetime) -> float | None:
         if not day and moment.astimezone() > now:
             moment -= datetime.timedelta(days=1)
         return _seconds(moment, now.timestamp())
-    except (ValueError, OverflowError):
+    except ValueError, OverflowError:
         return None

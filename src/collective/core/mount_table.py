@@ -1,7 +1,5 @@
 """What is mounted on this machine, from the kernel's table. No mount is asked, since one may be dead or hang."""
 
-from __future__ import annotations
-
 import os
 import re
 from dataclasses import dataclass

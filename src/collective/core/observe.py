@@ -3,8 +3,6 @@
 Names are `part.what_happened`; fields are plain values, never a key, an invite code, a ticket or plain content.
 """
 
-from __future__ import annotations
-
 from typing import Literal
 
 Field = str | int | float | bool | None

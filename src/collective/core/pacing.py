@@ -1,7 +1,5 @@
 """Spaces out batches whose price is mostly fixed: a stream of single changes shares them, unless a caller waits."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 

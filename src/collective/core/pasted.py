@@ -1,7 +1,5 @@
 """Codes, names and addresses as phones, mails and word processors change them on the way to a terminal."""
 
-from __future__ import annotations
-
 import os
 import re
 import unicodedata

@@ -4,8 +4,6 @@
 left, and under a path-preserving policy only to one that has its folder. Source: mergerfs(1).
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Sequence
 from contextlib import suppress

@@ -1,8 +1,6 @@
 """Text that others chose, for people: it cannot move a terminal's cursor, begin a line or turn the direction of
 writing."""
 
-from __future__ import annotations
-
 JOINERS = "\u200c\u200d"  # parts of words in some scripts, and of emoji
 
 

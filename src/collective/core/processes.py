@@ -3,8 +3,6 @@
 Source: proc(5), /proc/pid/stat, fields 3, 20 and 22, and /proc/pid/comm.
 """
 
-from __future__ import annotations
-
 import time
 from pathlib import Path
 
@@ -53,5 +51,5 @@ def _stat_fields(pid: int) -> list[str]:
     """The fields of /proc/pid/stat from the third on; none if there is no such process, or `hidepid` hides it."""
     try:
         return Path(f"/proc/{pid}/stat").read_text(errors="replace").rpartition(")")[2].split()
-    except (FileNotFoundError, ProcessLookupError, PermissionError):
+    except FileNotFoundError, ProcessLookupError, PermissionError:
         return []

@@ -1,7 +1,5 @@
 """Rate limit for events that recur, or that a peer can cause at will: logs each kind now and then, with a count."""
 
-from __future__ import annotations
-
 from collections.abc import Container
 from dataclasses import dataclass
 

@@ -1,7 +1,5 @@
 """A limit in bytes per second that depends on the time of day: `08:00,512k 23:00,off`, as rclone has it."""
 
-from __future__ import annotations
-
 import re
 import time
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """The version of the database's schema, for processes that do not load the catalogue."""
 
-from __future__ import annotations
-
 from contextlib import closing
 from pathlib import Path
 

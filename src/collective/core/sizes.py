@@ -1,14 +1,10 @@
 """Byte counts in words and back: `25TB` is 25 * 10**12, `8MiB` is 8 * 2**20. Batches of a limited size."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Iterable, Iterator
-from typing import TypeVar
 
 from collective.core.errors import Misconfigured
 
-Item = TypeVar("Item")
 KIB = 1 << 10
 MIB = 1 << 20
 GIB = 1 << 30
@@ -102,7 +98,7 @@ def format_watched(seconds: float | None) -> str:
     return f"the {format_span(seconds)} measured"
 
 
-def by_size(
+def by_size[Item](
     items: Iterable[Item], size_of: Callable[[Item], int], limit_bytes: int, most: int | None = None
 ) -> Iterator[list[Item]]:
     """The items in order, in batches of up to `limit_bytes` and `most` items. A larger item is a batch by itself."""

@@ -1,20 +1,17 @@
 """A list with an item for each file of a job, which lies on a disk when it is long."""
 
-from __future__ import annotations
-
 import os
 import pickle
 import tempfile
 import weakref
 from collections.abc import Iterable, Iterator, Sequence
 from pathlib import Path
-from typing import IO, TypeVar, overload
+from typing import IO, overload
 
 PAGE_ITEMS = 512  # written and read together: 2 MB where each has the content of a small file
-Item = TypeVar("Item")
 
 
-class Spool(Sequence[Item]):
+class Spool[Item](Sequence[Item]):
     """Grows at its end, and is quick to read in order or in reverse. For one thread at a time.
 
     The file in `folder` has no name, and goes with the spool or the process. The system's temporary folder would not

@@ -3,8 +3,6 @@
 Source: memfd_create(2), preadv2(2).
 """
 
-from __future__ import annotations
-
 import ctypes
 import os
 

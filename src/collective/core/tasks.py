@@ -1,17 +1,12 @@
 """Tasks that work for one caller, or in the background of one object."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable, Coroutine, Iterable
 from functools import partial
-from typing import Any, TypeVar
-
-K = TypeVar("K")
-T = TypeVar("T")
+from typing import Any
 
 
-async def end_all(tasks: list[asyncio.Task[T]]) -> None:
+async def end_all[T](tasks: list[asyncio.Task[T]]) -> None:
     """Cancel the tasks and return when all have ended; the list is empty then.
 
     A failed task refers to its exception, and that to the caller's frame. If the frame still held the tasks, this
@@ -24,7 +19,7 @@ async def end_all(tasks: list[asyncio.Task[T]]) -> None:
     await ending
 
 
-async def run_all(works: Iterable[Coroutine[Any, Any, T]]) -> list[T]:
+async def run_all[T](works: Iterable[Coroutine[Any, Any, T]]) -> list[T]:
     """Run them at once. Raises: the first failure, after the others have ended. A TaskGroup would raise a group."""
     caller = asyncio.current_task()
     assert caller is not None
@@ -41,7 +36,7 @@ async def run_all(works: Iterable[Coroutine[Any, Any, T]]) -> list[T]:
         await end_all(tasks)
 
 
-async def finish(work: asyncio.Future[T]) -> T:
+async def finish[T](work: asyncio.Future[T]) -> T:
     """Await work that cannot be stopped, such as a thread that uses the caller's buffer or file. A cancellation is
     raised only after the work has ended."""
     cancelled: asyncio.CancelledError | None = None
@@ -59,7 +54,7 @@ async def finish(work: asyncio.Future[T]) -> T:
         del work, cancelled  # see `end_all`
 
 
-async def finish_in_thread(work: Callable[[], T]) -> T:
+async def finish_in_thread[T](work: Callable[[], T]) -> T:
     """Run it in a thread, and wait as `finish` does."""
     return await finish(asyncio.get_running_loop().run_in_executor(None, work))
 
@@ -83,7 +78,7 @@ class Tasks:
         """How many are under way."""
         return len(self._running)
 
-    def start(self, work: Coroutine[Any, Any, T]) -> asyncio.Task[T]:
+    def start[T](self, work: Coroutine[Any, Any, T]) -> asyncio.Task[T]:
         task = asyncio.get_running_loop().create_task(work)
         self._running.add(task)
         task.add_done_callback(self._running.discard)
@@ -101,7 +96,7 @@ class Tasks:
         await self.ended()
 
 
-class TasksByKey(dict[K, asyncio.Task[T]]):
+class TasksByKey[K, T](dict[K, asyncio.Task[T]]):
     """At most one task for each key. A key is free as soon as its work ends."""
 
     def start(self, key: K, work: Callable[[], Awaitable[T]]) -> asyncio.Task[T]:

@@ -1,7 +1,5 @@
 """File times as they are stored: signed 64-bit nanoseconds since 1970, in the database and in every message."""
 
-from __future__ import annotations
-
 EARLIEST_NS = -(1 << 63)  # 21 September 1677
 LATEST_NS = (1 << 63) - 1  # 11 April 2262
 

@@ -1,7 +1,5 @@
 """Addresses for Unix sockets in any folder."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """How many changes a mount has not sent. The count is taken every second, so it stops at LISTED_CHANGES."""
 
-from __future__ import annotations
-
 from collective.core.sizes import format_count
 
 LISTED_CHANGES = 100  # of one journal

@@ -5,8 +5,6 @@ On a data connection they are in the greeting, in gossip in every message, in gR
 used when both speak it. Unknown fields and kinds are ignored, as their format defines.
 """
 
-from __future__ import annotations
-
 import re
 from dataclasses import dataclass
 

@@ -1,7 +1,5 @@
 """Files that are read and replaced whole: whatever fails, a reader finds the old or the new content."""
 
-from __future__ import annotations
-
 import errno
 import os
 from collections.abc import Iterator

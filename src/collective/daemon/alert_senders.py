@@ -3,8 +3,6 @@
 Servers must have a certificate that the system trusts. Passwords and tokens are read from their files each time.
 """
 
-from __future__ import annotations
-
 import smtplib
 import ssl
 from base64 import b64encode

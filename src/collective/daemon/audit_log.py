@@ -8,8 +8,6 @@ One JSON object a line; `previous` is the SHA-256 of the line before, which reve
 that may write the file can rewrite all of it: a copy elsewhere, or the last hash on paper, proves more.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import time
@@ -229,7 +227,7 @@ def verify_audit(lines: Iterable[bytes], *, from_start: bool = False) -> tuple[i
         try:
             document = json.loads(line)
             said = document["previous"]
-        except (ValueError, LookupError, TypeError):
+        except ValueError, LookupError, TypeError:
             return count, f"line {count + 1} cannot be read"
         if previous is None and from_start and said:
             return count, f"the lines before {document.get('time')} are missing"

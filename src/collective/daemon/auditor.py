@@ -1,7 +1,5 @@
 """Which calls and events of a coordinator get a line in the audit log, and what the line says."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass

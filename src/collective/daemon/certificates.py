@@ -5,8 +5,6 @@ machine whose certificates are not valid cannot connect, and asks without one: i
 they were made while a clock was ahead.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Sequence
 from pathlib import Path

@@ -1,8 +1,6 @@
 """The coordinator's child processes, which end with their parent: its own node, and recovery processes of mounts that
 ended."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import os

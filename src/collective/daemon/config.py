@@ -6,8 +6,6 @@ variables override the file, options of the command line override both. Unknown 
 effect are reported (`config_warnings`).
 """
 
-from __future__ import annotations
-
 import json
 import os
 from collections.abc import Mapping

@@ -1,7 +1,5 @@
 """The part of the configuration that says who is notified: the owner of problems, and media servers of changes."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 from typing import Annotated, Any, Literal
 from urllib.parse import urlsplit

@@ -1,20 +1,16 @@
 """Settings from a JSON file and the environment, checked by a model; errors name the line or the variable."""
 
-from __future__ import annotations
-
 import difflib
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 from pydantic import BaseModel, ValidationError
 from pydantic_core import ErrorDetails
 
 from collective.core.errors import CollectiveError, Misconfigured
 from collective.core.json_text import JsonPath, JsonText, parse_json_text
-
-_Model = TypeVar("_Model", bound=BaseModel)
 
 MAX_FILE_BYTES = 4 << 20  # a whole film given by mistake is not read to its end
 NULL_MEANS_NEVER = frozenset({"rereplicate_after"})  # keys that take null and have another default
@@ -49,13 +45,13 @@ class Variable:
     adds: bool = False
 
 
-def read_settings(
-    model: type[_Model],
+def read_settings[Model: BaseModel](
+    model: type[Model],
     path: Path | None,
     variables: Iterable[Variable],
     environment: Mapping[str, str],
     foreign: Mapping[str, str],
-) -> _Model:
+) -> Model:
     """The file's settings (none, where there is no file), with the variables that are set over them.
 
     `foreign`: keys at the top that another program's file has, and what to do with that file.

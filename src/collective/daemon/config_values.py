@@ -1,7 +1,5 @@
 """The kinds of values in the configuration: how each is written in JSON, and read."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Annotated
 

@@ -1,7 +1,5 @@
 """Running in the image of `deploy/Dockerfile`, which loses all but its volumes when the container is made anew."""
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 

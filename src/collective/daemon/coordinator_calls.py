@@ -1,13 +1,11 @@
 """This home's programs call their own coordinator by gRPC: over its Unix socket, or over the network."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import AsyncIterator, Awaitable, Callable
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any
 
 from google.protobuf.message import Message
 
@@ -19,7 +17,6 @@ if TYPE_CHECKING:
     from collective.identity import Credentials, TrustStore
     from collective.net.rpc.client import Channels
 
-Reply = TypeVar("Reply", bound=Message)
 CALL_TIMEOUT_SECONDS = 60.0
 SOCKET_SECONDS = 3.0  # for a process that listens there to answer
 MAY_BE_DONE = "it may have been done, or a part of it: when the coordinator answers again, look before you repeat it"
@@ -38,7 +35,7 @@ class CoordinatorCalls:
     service: str = "Control"
     running: bool = True
 
-    async def call(
+    async def call[Reply: Message](
         self, request: Message, reply_type: type[Reply], timeout_seconds: float = CALL_TIMEOUT_SECONDS
     ) -> Reply:
         """Raises: what the coordinator raised; Unreachable, whose hint warns when a change may have been made."""
@@ -51,7 +48,7 @@ class CoordinatorCalls:
             raise
         return reply
 
-    def stream(self, request: Message, reply_type: type[Reply]) -> AsyncIterator[Reply]:
+    def stream[Reply: Message](self, request: Message, reply_type: type[Reply]) -> AsyncIterator[Reply]:
         return self.send_for_stream(self._method(request), request, reply_type)
 
     def _method(self, request: Message) -> str:

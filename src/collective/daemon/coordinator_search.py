@@ -1,7 +1,5 @@
 """Finds a home's coordinator for its other machines: at its last address, on the local network, by DNS."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import json
@@ -133,7 +131,7 @@ class CoordinatorSearch:
                 if home["member"] == self.domain and home["root"] == root
                 for place in home["calls"]
             ]
-        except (TimeoutError, ValueError, LookupError, TypeError):
+        except TimeoutError, ValueError, LookupError, TypeError:
             return []
 
 

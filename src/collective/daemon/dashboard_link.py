@@ -1,7 +1,5 @@
 """The link to the dashboard and the secret in it: a file of the home, against which the coordinator checks visitors."""
 
-from __future__ import annotations
-
 import secrets
 from pathlib import Path
 

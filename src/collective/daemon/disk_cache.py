@@ -1,7 +1,5 @@
 """The disk cache of a home's mounts (`--cache-dir`): where it lies, and what it leaves to others."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import os

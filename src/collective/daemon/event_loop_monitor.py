@@ -9,8 +9,6 @@ is not mistaken for a busy loop. Source: Documentation/scheduler/sched-stats.rst
 Each check also looks at the process's memory (`garbage`), so that this needs no timer of its own.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import time

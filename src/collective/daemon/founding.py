@@ -1,7 +1,5 @@
 """Makes homes: the first member of a new federation, and one that a bundle admits."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass

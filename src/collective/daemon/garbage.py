@@ -7,8 +7,6 @@ glibc keeps up to 128 MB of freed memory for reuse (`runtime.raise_memory_thresh
 leaves 10 MB.
 """
 
-from __future__ import annotations
-
 import ctypes
 import gc
 import os

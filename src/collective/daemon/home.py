@@ -1,7 +1,5 @@
 """A home: the folder where one component keeps everything, and the lock that gives its feeds a single writer."""
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import json
@@ -255,7 +253,7 @@ class Home(HomeFolder):
         """The keys that are still to be revoked, as `Revocation` names them."""
         try:
             return [bytes.fromhex(line) for line in (self.path / "lost-machine").read_text().split()]
-        except (FileNotFoundError, ValueError):
+        except FileNotFoundError, ValueError:
             return []
 
     def forget_lost_machine(self) -> None:
@@ -270,7 +268,7 @@ class Home(HomeFolder):
         """When that was last."""
         try:
             return float((self.path / "words-checked").read_text())
-        except (OSError, ValueError):
+        except OSError, ValueError:
             return None
 
     # ------------------------------------------------------------ left
@@ -308,7 +306,7 @@ class Home(HomeFolder):
         """Where the coordinator listens, or listened last; empty when it never did, or that cannot be read now."""
         try:
             return [ParseDict(json.loads(text_or_empty(self.listening_file)), feed_pb2.Endpoint())]
-        except (ValueError, ParseError):  # a broken one is written anew when it next starts
+        except ValueError, ParseError:  # a broken one is written anew when it next starts
             return []
 
     # ------------------------------------------------------------ router-ports.json, external-ports.json
@@ -321,7 +319,7 @@ class Home(HomeFolder):
                 Gateway(row["router"], row["own"]): {int(inner): int(outer) for inner, outer in row["ports"].items()}
                 for row in rows
             }
-        except (OSError, ValueError, TypeError, AttributeError, LookupError):
+        except OSError, ValueError, TypeError, AttributeError, LookupError:
             return {}
 
     def save_lasting_ports(self, ports: Mapping[Gateway, Mapping[int, int]]) -> None:
@@ -338,7 +336,7 @@ class Home(HomeFolder):
                 router: {int(inner): outer for inner, outer in ports.items() if outer in range(1, 1 << 16)}
                 for router, ports in routers.items()
             }
-        except (OSError, ValueError, AttributeError):
+        except OSError, ValueError, AttributeError:
             return {}
 
     def save_external_ports(self, ports: Mapping[str, Mapping[int, int]]) -> None:
@@ -352,7 +350,7 @@ class Home(HomeFolder):
         """The saved history; an empty one if the file is missing or broken."""
         try:
             return HealthHistory.read(json.loads((self.path / "health.json").read_text()))
-        except (OSError, ValueError, TypeError, AttributeError, LookupError):
+        except OSError, ValueError, TypeError, AttributeError, LookupError:
             return HealthHistory()
 
     def save_health(self, history: HealthHistory) -> None:

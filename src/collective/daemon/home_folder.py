@@ -1,8 +1,6 @@
 """The folder where one component keeps everything: its paths and its lock, for processes that need not open what is
 inside."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import os
@@ -116,7 +114,7 @@ def _live_note(lock: Path) -> _LockNote | None:
     try:
         pid, started, device, path, schema, *_ = json.loads(lock.read_bytes())
         return _LockNote(device, path, schema) if process_start(pid) == started else None
-    except (OSError, ValueError, TypeError):
+    except OSError, ValueError, TypeError:
         return None
 
 

@@ -6,8 +6,6 @@ member (`enrol`).
 After an interruption the kept request is sent again, byte for byte, so that it counts as one use of the invite.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import socket

@@ -4,8 +4,6 @@ A reader opens the catalogue read-only, asks the holders' coordinators for ticke
 from their nodes; it needs no coordinator of its own.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections import defaultdict

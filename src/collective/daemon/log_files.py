@@ -3,8 +3,6 @@
 `coordinator.log`, `node.log` and `mount.log` hold an event a line (JSON), and whatever else a process said.
 """
 
-from __future__ import annotations
-
 import contextlib
 import io
 import json

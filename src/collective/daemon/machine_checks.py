@@ -1,7 +1,5 @@
 """Checks of the machine that a home runs on, each with its remedy."""
 
-from __future__ import annotations
-
 import ctypes
 import os
 import time

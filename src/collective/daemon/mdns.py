@@ -8,8 +8,6 @@ Every device on the network can answer: an answer is a hint where to dial, and p
 the event loop for 40 ms at most (measured). Source: RFC 6762, RFC 6763.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import ipaddress
@@ -258,7 +256,7 @@ async def find_homes() -> list[AnnouncedHome]:
     logging.getLogger("zeroconf").setLevel(logging.CRITICAL)
     try:
         zeroconf = AsyncZeroconf()
-    except (OSError, RuntimeError):  # no network that takes multicast
+    except OSError, RuntimeError:  # no network that takes multicast
         return []
     names: dict[str, None] = {}
 
@@ -273,7 +271,7 @@ async def find_homes() -> list[AnnouncedHome]:
         found = [AsyncServiceInfo(SERVICE, name) for name in names]
         await asyncio.gather(*(info.async_request(zeroconf.zeroconf, SEARCH_SECONDS * 1000) for info in found))
         return [home for info in found if (home := _home(info)) is not None]
-    except (OSError, Error):
+    except OSError, Error:
         return []
     finally:
         await zeroconf.async_close()

@@ -1,7 +1,5 @@
 """The storage node's process: opens its disk, serves data connections, stays registered with its coordinator."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import shlex

@@ -1,7 +1,5 @@
 """Registers a node with its coordinator, which sends it the key for verifying tickets and renews its certificate."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 import socket

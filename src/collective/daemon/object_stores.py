@@ -3,8 +3,6 @@
 Source: https://docs.aws.amazon.com/sdkref/latest/guide/file-format.html
 """
 
-from __future__ import annotations
-
 import configparser
 import os
 import re

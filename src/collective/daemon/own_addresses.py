@@ -1,7 +1,5 @@
 """The addresses of this machine, each with its type, for homes whose owner configured none; and when they change."""
 
-from __future__ import annotations
-
 import ipaddress
 import socket
 from collections.abc import Callable
@@ -97,7 +95,7 @@ class NetworkMonitor:
         try:
             self._socket = socket.socket(socket.AF_NETLINK, socket.SOCK_RAW | socket.SOCK_NONBLOCK, 0)
             self._socket.bind((0, GROUPS))
-        except (OSError, AttributeError):
+        except OSError, AttributeError:
             self.close()
 
     def has_changed(self) -> bool:

@@ -1,7 +1,5 @@
 """The folders of this machine in which a home's storage nodes keep their chunks, for programs that read them."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import re

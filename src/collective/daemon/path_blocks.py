@@ -1,7 +1,5 @@
 """Kinds of paths that `test network` disables for a while: a file that all processes of a home read."""
 
-from __future__ import annotations
-
 import json
 import math
 from collections.abc import Iterable
@@ -51,5 +49,5 @@ class PathBlocks:
             return {
                 str(member): {str(kind): float(end) for kind, end in ends.items()} for member, ends in stored.items()
             }
-        except (OSError, ValueError, AttributeError, TypeError):
+        except OSError, ValueError, AttributeError, TypeError:
             return {}

@@ -6,8 +6,6 @@ Nothing is written before the backup is open. Everything else comes back from th
 as after a lost database.
 """
 
-from __future__ import annotations
-
 from collective.admission.join_by_code import request_to_recover
 from collective.admission.key_backup import furnish_again, open_backup
 from collective.core.clock import Clock

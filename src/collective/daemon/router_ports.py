@@ -12,8 +12,6 @@ Members that cannot be dialled know this home by its external ports alone. So th
 or when its own mappings for an earlier LAN address must have ended.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import json
@@ -181,7 +179,7 @@ class RouterPorts:
         if gateway not in self._by_upnp:
             try:
                 return await open_ports(gateway, wanted, lifetime_seconds, self.nonce)
-            except (Unreachable, UnsupportedVersion):
+            except Unreachable, UnsupportedVersion:
                 if ":" in gateway.own_address:
                     raise
         opened = await _ask_by_upnp(gateway, wanted, lifetime_seconds)

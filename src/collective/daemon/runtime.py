@@ -1,7 +1,5 @@
 """What every long-lived process sets up first: clock, log, memory settings, event loop, signals."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import ctypes
@@ -17,7 +15,7 @@ import time
 from asyncio.subprocess import DEVNULL, PIPE
 from collections.abc import Callable, Coroutine, Iterator, Mapping, Sequence
 from pathlib import Path
-from typing import IO, Any, TypeVar
+from typing import IO, Any
 
 from collective.core.disk_threads import started_pool
 from collective.core.errors import CollectiveError
@@ -36,7 +34,6 @@ STOP_SECONDS = 50.0  # longer than a disk spins up, shorter than deploy/compose.
 CHILD_STOP_SECONDS = 9.0  # a second later its coordinator kills it
 SIGNAL_GRACE_SECONDS = 20.0  # a coordinator waits less for its mounts
 _GC_YOUNG_OBJECTS, _GC_YOUNG_ROUNDS, _GC_MIDDLE_ROUNDS = 100_000, 10, 10  # some 20 MB of garbage in cycles at most
-Result = TypeVar("Result")
 
 
 class SystemClock:
@@ -104,7 +101,7 @@ class WriterThread:
     def __init__(self) -> None:
         self._thread = started_pool(1, "catalog")
 
-    async def __call__(self, change: Callable[[], Result]) -> Result:
+    async def __call__[Result](self, change: Callable[[], Result]) -> Result:
         return await asyncio.get_running_loop().run_in_executor(self._thread, change)
 
     def close(self) -> None:
@@ -137,7 +134,7 @@ def use_all_descriptors() -> None:
         resource.setrlimit(resource.RLIMIT_NOFILE, (most, most))
 
 
-def run(main: Coroutine[object, object, Result]) -> Result:
+def run[Result](main: Coroutine[object, object, Result]) -> Result:
     """Run a process's main coroutine on uvloop."""
     use_all_descriptors()
     raise_memory_thresholds()

@@ -1,7 +1,5 @@
 """`host-names.json`: the addresses that other homes' host names had last. The coordinator writes it."""
 
-from __future__ import annotations
-
 import json
 from functools import partial
 from pathlib import Path
@@ -25,7 +23,7 @@ def _read(path: Path) -> Answers:
     """Nothing of a missing or damaged file."""
     try:
         return {name: [*filter(numeric_address, found)] for name, found in json.loads(path.read_bytes()).items()}
-    except (OSError, ValueError, AttributeError, TypeError):
+    except OSError, ValueError, AttributeError, TypeError:
         return {}
 
 

@@ -4,8 +4,6 @@ Source: sd_notify(3), "Notes": one datagram of lines NAME=VALUE to the socket th
 sd_watchdog_enabled(3).
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import shlex

@@ -8,8 +8,6 @@ An interrupted attempt resumes. The old member's feed records what is left to do
 that member, and then the successor adopts its DataStores (admission/invite_commands, transfer/api/control).
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os
@@ -126,7 +124,7 @@ async def _until_known(old: Home, code: str, clock: Clock) -> KnownCode:
         places = [end.lane for ends in old.saved_peers().values() for end in ends if end.lane]
         try:
             return await look_up(keys, places, clock)
-        except (NotFound, Unreachable):
+        except NotFound, Unreachable:
             if clock.monotonic() > deadline:
                 raise
             await asyncio.sleep(POLL_SECONDS)

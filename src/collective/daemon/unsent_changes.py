@@ -7,8 +7,6 @@ A command asks that process to discard a change by locking the file `discard-NUM
 ends with the command, so none can hit a later change.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import shlex
@@ -231,5 +229,5 @@ def _read(path: Path) -> UnsentJournal | None:
         document["changes"] = min(document["changes"], LISTED_CHANGES)  # beyond it, those count journal records
         listed = [ChangeDescription(**row) for row in document.pop("listed")]
         return UnsentJournal(**document, listed=listed)
-    except (OSError, ValueError, KeyError, TypeError):
+    except OSError, ValueError, KeyError, TypeError:
         return None

@@ -3,8 +3,6 @@
 Servers must have a certificate that the system trusts. Tokens are read from their files each time.
 """
 
-from __future__ import annotations
-
 import http.client
 import json
 import os

@@ -4,8 +4,6 @@ The caller waits briefly, so on a healthy disk a write is done when the call ret
 process. During a stall writes queue in memory, in order. A process that exits in an orderly way waits for them.
 """
 
-from __future__ import annotations
-
 import atexit
 import io
 import sys

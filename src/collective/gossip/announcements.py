@@ -5,8 +5,6 @@ incarnation is raised at every start, stamps are reserved in blocks so that not 
 that lost them learns its last incarnation from the statement that others kept, and continues above it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, field
 from itertools import accumulate

@@ -12,8 +12,6 @@ has waited for long is pulled from as well; and a peer that did not send everyth
 Comparisons without progress are spaced out up to 5 s.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Callable, Collection, Iterable, Mapping
 from dataclasses import dataclass, field

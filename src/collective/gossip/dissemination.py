@@ -13,8 +13,6 @@ out after a burst, until an answer shows that a member lacks something.
 Source: Demers et al., "Epidemic algorithms" (PODC 1987); Leitao et al., "Epidemic broadcast trees" (SRDS 2007).
 """
 
-from __future__ import annotations
-
 import math
 from bisect import bisect_right
 from collections.abc import Callable, Collection, Hashable, Iterable, Sequence

@@ -1,7 +1,5 @@
 """What the engine asks its driver to do."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from collective.gossip.dissemination import Place

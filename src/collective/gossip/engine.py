@@ -9,8 +9,6 @@ While the driver waits for a peer's reply, all that is for this peer is coalesce
 messages would grow on a slow line: probes in it time out, and the suspicions that follow keep it full for good.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from random import Random

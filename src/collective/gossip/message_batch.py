@@ -1,7 +1,5 @@
 """Collects what the engine sends, by recipient, and signs it: few messages, none too large."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Container
 from dataclasses import dataclass, field
 from typing import Literal

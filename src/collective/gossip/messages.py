@@ -7,8 +7,6 @@ to one recipient and carries statements, suspicions, entries and comparisons. A 
 large, is for another member or of an unknown version is refused whole. Stamps seen before are ignored (`ReplayWindow`).
 """
 
-from __future__ import annotations
-
 from collections import OrderedDict
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass

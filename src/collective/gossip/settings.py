@@ -1,7 +1,5 @@
 """The intervals, counts and timeouts of gossip, for homes on one network and for homes far apart."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 

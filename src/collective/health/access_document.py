@@ -1,7 +1,5 @@
 """What the dashboard shows beside the report: rights, open invites, and the progress of copies."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping, Sequence
 
 from collective.catalog import Catalog

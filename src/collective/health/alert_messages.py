@@ -6,8 +6,6 @@ command is escaped, and everything structured is JSON.
 Source: docs.ntfy.sh/publish ("Publish as JSON", "Limitations"), gotify.net/docs/pushmsg, github.com/caronc/apprise-api.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 from dataclasses import asdict, dataclass, field
 from typing import Any

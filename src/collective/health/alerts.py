@@ -11,8 +11,6 @@ message not accepted       -->  due again, after a pause that doubles
 All times are running time of this home: a home that sleeps or restarts causes no alerts.
 """
 
-from __future__ import annotations
-
 from collections.abc import Container, Iterable, Mapping
 from dataclasses import asdict, dataclass, field
 from typing import Any, Self

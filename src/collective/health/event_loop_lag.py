@@ -4,8 +4,6 @@ A driver (`daemon/event_loop_monitor`) measures from inside the loop how late it
 counted: a loop that waits for a processor is not held up by this program.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from dataclasses import dataclass
 

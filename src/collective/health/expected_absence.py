@@ -1,7 +1,5 @@
 """Machines that are switched off at times: their absence, and what follows from it, is no problem."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import replace
 

@@ -1,7 +1,5 @@
 """One problem of a home with its remedy, and what a report's problems mean together: verdict, summary, exit code."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, fields
 from typing import Any, Self

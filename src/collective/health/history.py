@@ -4,8 +4,6 @@ Only times at which the home ran count, so a home that was off for a week report
 counted in running time: a clock that jumps makes no member dead.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field

@@ -1,7 +1,5 @@
 """Problems of the home's own folder: its disk, its certificates, its mounts, and the backup of its lists of chunks."""
 
-from __future__ import annotations
-
 import errno
 import os
 import shlex

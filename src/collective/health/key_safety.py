@@ -1,7 +1,5 @@
 """Whether this home can be recovered after the loss of its machine, and which recoveries were requested."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterator
 
 from collective.catalog.feeds.writer import FeedWriter

@@ -1,7 +1,5 @@
 """Files whose chunks at this home are broken, lost or not checked yet."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 
 from collective.catalog import holdings

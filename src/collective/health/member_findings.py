@@ -1,7 +1,5 @@
 """Members that need something of this home's owner, and the home that admits members."""
 
-from __future__ import annotations
-
 import datetime
 import math
 from collections.abc import Iterable, Mapping

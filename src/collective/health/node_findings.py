@@ -1,7 +1,5 @@
 """Problems of this home's storage nodes: silent, failing, full, or being emptied."""
 
-from __future__ import annotations
-
 import shlex
 from collections.abc import Callable, Container, Iterable, Mapping, Sequence
 

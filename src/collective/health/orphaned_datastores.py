@@ -1,7 +1,5 @@
 """The part of the report about removed members' DataStores that are incomplete here, or were when adopted."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from shlex import quote
 

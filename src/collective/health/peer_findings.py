@@ -1,7 +1,5 @@
 """Problems of the other members' homes: silent, slow, full, or refusing this one."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable, Mapping, Sequence, Set
 

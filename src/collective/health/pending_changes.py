@@ -1,7 +1,5 @@
 """The part of the report about changes: waiting in mounts or for other members, refused, or in conflict."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from functools import cached_property, partial

@@ -1,7 +1,5 @@
 """The status document: what `collective status --json` prints, made by the running coordinator."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import math

@@ -1,7 +1,5 @@
 """The part of the report about feeds that are unverified after a rollback, or that have two signed histories."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from itertools import filterfalse
 from typing import Any

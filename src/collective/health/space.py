@@ -1,7 +1,5 @@
 """The part of the report about space: what homes store for each other, and when that of removed files comes back."""
 
-from __future__ import annotations
-
 import shlex
 from collections import Counter
 from collections.abc import Iterable, Iterator

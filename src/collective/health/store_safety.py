@@ -1,8 +1,6 @@
 """How safe a DataStore is: how many copies its files have, how many can be read now, how many homes may be lost before
 a file is, and how old its newest complete backup is."""
 
-from __future__ import annotations
-
 import re
 import shlex
 from collections import Counter

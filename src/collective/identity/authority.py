@@ -8,8 +8,6 @@ for the same key and names, so that everything they signed stays valid. The memb
 constraints: its own DNS domain and e-mail host and nothing else.
 """
 
-from __future__ import annotations
-
 import datetime
 import math
 from collections.abc import Iterable

@@ -8,8 +8,6 @@
 Nothing that is there is overwritten; all names are checked before the first is written.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
 from pathlib import Path

@@ -4,8 +4,6 @@ Extensions under 1.3.6.1.4.1.99999, each a DER UTF8String, never critical: .1 fe
 .3 component type, .4 federated address, .5 capabilities joined by commas.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from dataclasses import dataclass
 from enum import StrEnum

@@ -1,7 +1,5 @@
 """The TLS credentials of a component: its certificate and key, its member's CA, the federation's root."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from functools import cached_property
 from pathlib import Path

@@ -4,8 +4,6 @@ The first 15 characters are random (75 bits, Crockford's base32), the last one c
 the federation knows only the id, the public key and a tag over what the invite gives.
 """
 
-from __future__ import annotations
-
 import hmac
 import re
 import secrets

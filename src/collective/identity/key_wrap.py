@@ -5,8 +5,6 @@ Source: RFC 9180; DHKEM(X25519, HKDF-SHA256), HKDF-SHA256, AES-256-GCM. The info
 the key's name, and a backup to its member, so that one that was moved elsewhere does not open.
 """
 
-from __future__ import annotations
-
 from functools import lru_cache
 
 from cryptography.exceptions import InvalidTag

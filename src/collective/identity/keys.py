@@ -1,14 +1,11 @@
 """Private keys and other secrets on disk: created with mode 0600, written whole, refused when others can read them."""
 
-from __future__ import annotations
-
 import os
 import stat
 import tempfile
 from contextlib import suppress
 from pathlib import Path
 from shlex import quote
-from typing import TypeVar
 
 from cryptography import x509
 from cryptography.hazmat.primitives.asymmetric import ec
@@ -28,7 +25,6 @@ FIRST_ROOT = "root-ca.crt"  # names the federation and its feeds, and stays
 CURRENT_ROOT = "root-ca-current.crt"  # the same root, signed again; absent before that
 
 PrivateKey = Ed25519PrivateKey | EllipticCurvePrivateKey | X25519PrivateKey
-_Key = TypeVar("_Key", bound=Ed25519PrivateKey | EllipticCurvePrivateKey)
 
 
 class DamagedKey(Misconfigured):
@@ -144,7 +140,9 @@ def load_private_key(path: Path) -> PrivateKey:
     return key
 
 
-def load_key_of(certificate: x509.Certificate, path: Path, kind: type[_Key] | tuple[type[_Key], ...]) -> _Key:
+def load_key_of[Key: Ed25519PrivateKey | EllipticCurvePrivateKey](
+    certificate: x509.Certificate, path: Path, kind: type[Key] | tuple[type[Key], ...]
+) -> Key:
     """The private key that a certificate is for. Raises: Misconfigured as `load_private_key`, and for another key."""
     key = load_private_key(path)
     if not isinstance(key, kind) or key.public_key() != certificate.public_key():

@@ -4,8 +4,6 @@ Source: BIP-39 (English list). Its 16 bytes of entropy become an X25519 key by H
 wallets, is not used.
 """
 
-from __future__ import annotations
-
 import difflib
 import re
 from functools import cache

@@ -4,8 +4,6 @@ The member CA renews its components' certificates. The root renews the CAs (`ide
 those certificates over.
 """
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from cryptography import x509

@@ -3,8 +3,6 @@
 A node needs no policy: it checks the signature, who bears it (by TLS), until when, and under which policy epoch.
 """
 
-from __future__ import annotations
-
 import os
 
 from cryptography.exceptions import InvalidSignature

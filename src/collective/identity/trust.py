@@ -6,8 +6,6 @@ revoked. For a listed member, a presented CA certificate is accepted only if it 
 that has not arrived here yet. Verdicts are cached until they could change.
 """
 
-from __future__ import annotations
-
 import datetime
 import threading
 from collections.abc import Callable, Iterable, Mapping, Sequence

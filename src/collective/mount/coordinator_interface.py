@@ -5,8 +5,6 @@ in tests it is a catalogue in memory. Operations and contents are complete when 
 over twice changes nothing: an operation's id is absorbed once, a chunk's id comes from its bytes.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Collection, Iterable, Sequence
 from dataclasses import dataclass
 from typing import Any, Protocol

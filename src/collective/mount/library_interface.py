@@ -4,8 +4,6 @@
 a library in memory.
 """
 
-from __future__ import annotations
-
 from asyncio import Future
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
 from dataclasses import dataclass

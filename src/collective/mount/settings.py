@@ -1,7 +1,5 @@
 """The settings of a mount: created by the process that starts it, read-only afterwards."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from pathlib import Path
 

@@ -8,8 +8,6 @@
 Everything here runs in the mount's event loop.
 """
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import suppress
 from itertools import islice

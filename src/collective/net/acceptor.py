@@ -7,8 +7,6 @@ after a few seconds. At the limit, the oldest handshake of the network with the 
 fraction of a second, so it gets in beside thousands of silent ones, even from its own address.
 """
 
-from __future__ import annotations
-
 import asyncio
 import ipaddress
 import socket

@@ -1,10 +1,8 @@
 """Every method of data connections: its number, its request and reply. Who may call it stands in `net/methods`."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Buffer, Callable, Mapping, Sequence
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any, ClassVar, Generic, TypeVar
+from typing import TYPE_CHECKING, Any, ClassVar
 
 from google.protobuf.message import Message
 
@@ -15,28 +13,25 @@ if TYPE_CHECKING:
     from collective.net.data.connection import DataConnection
     from collective.net.data.responses import DataCaller, DataHandler
 
-_Request = TypeVar("_Request", bound=Message)
-_Reply = TypeVar("_Reply", bound=Message)
-
 
 @dataclass(frozen=True)
-class DataMethod(Generic[_Request, _Reply]):
+class DataMethod[Request: Message, Reply: Message]:
     """Its messages are the heads of the frames; beside them there may be bytes."""
 
     number: int
-    request: type[_Request]
-    reply: type[_Reply]
+    request: type[Request]
+    reply: type[Reply]
     in_body: ClassVar[bool] = False
 
     async def ask(
         self,
         connection: DataConnection,
-        request: _Request,
+        request: Request,
         timeout_seconds: float,
         body: Buffer = b"",
         *,
         stays: bool = True,
-    ) -> _Reply:
+    ) -> Reply:
         """See `DataConnection.call`; without the bytes beside the reply."""
         raw = request.SerializeToString()
         frame = (b"", raw) if self.in_body else (raw, body)
@@ -47,19 +42,19 @@ class DataMethod(Generic[_Request, _Reply]):
     async def ask_into(
         self,
         connection: DataConnection,
-        request: _Request,
+        request: Request,
         timeout_seconds: float,
         into: memoryview,
         body: Buffer = b"",
         *,
         stays: bool = True,
-    ) -> tuple[_Reply, int]:
+    ) -> tuple[Reply, int]:
         """As `ask`, where the messages are heads: the reply, and how many bytes beside it stand in `into`."""
         raw = request.SerializeToString()
         answer = await connection.call(self.number, raw, body, into=into, timeout_seconds=timeout_seconds, stays=stays)
         return decoded(self.reply, answer.head), len(answer.body)
 
-    def answered_by(self, answer: Callable[[DataCaller, _Request], Awaitable[_Reply]]) -> DataHandler:
+    def answered_by(self, answer: Callable[[DataCaller, Request], Awaitable[Reply]]) -> DataHandler:
         """The handler, where no bytes stand beside the messages."""
 
         async def handle(caller: DataCaller, head: bytes, body: memoryview) -> tuple[bytes, Sequence[Buffer]]:
@@ -70,14 +65,14 @@ class DataMethod(Generic[_Request, _Reply]):
         return handle
 
 
-class BodyMethod(DataMethod[_Request, _Reply]):
+class BodyMethod[Request: Message, Reply: Message](DataMethod[Request, Reply]):
     """Its messages, which may be large, are the bodies of the frames."""
 
     in_body = True
 
 
 @dataclass(frozen=True)
-class PeerMethod(BodyMethod[_Request, _Reply]):
+class PeerMethod[Request: Message, Reply: Message](BodyMethod[Request, Reply]):
     """A coordinator also answers it by gRPC, under this name. `is_large`: its answers are, so that other calls would
     wait behind them."""
 

@@ -1,7 +1,5 @@
 """The paths that a CommitRequest concerns."""
 
-from __future__ import annotations
-
 import posixpath
 from collections.abc import Sequence
 

@@ -1,17 +1,11 @@
 """Decodes what a peer sent: errors of protobuf become this project's here."""
 
-from __future__ import annotations
-
-from typing import TypeVar
-
 from google.protobuf.message import DecodeError, Message
 
 from collective.core.errors import Corrupt
 
-_Message = TypeVar("_Message", bound=Message)
 
-
-def decoded(kind: type[_Message], raw: bytes, what: str = "the answer") -> _Message:
+def decoded[Kind: Message](kind: type[Kind], raw: bytes, what: str = "the answer") -> Kind:
     """Raises: Corrupt, which names it as `what`."""
     try:
         return kind.FromString(raw)

@@ -6,8 +6,6 @@
 Hosts are looked up (A, AAAA, /etc/hosts) by the home that dials them. Source: RFC 2782.
 """
 
-from __future__ import annotations
-
 import asyncio
 
 from collective.core.errors import Misconfigured
@@ -36,7 +34,7 @@ def _look_up(domain: str) -> list[str]:
         lifetime = TURNS * TIMEOUT_SECONDS * len(resolver.nameservers[:MAX_SERVERS])
         answer = resolver.resolve(f"_collective._tcp.{domain}.", "SRV", lifetime=lifetime, raise_on_no_answer=False)
         records = [record for record in list(answer)[:MAX_RECORDS] if isinstance(record, SRV)]
-    except (DNSException, OSError):
+    except DNSException, OSError:
         records = []
     if not records:
         return [f"{domain}:{DEFAULT_PORT}"]

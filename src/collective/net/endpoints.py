@@ -1,7 +1,5 @@
 """Places to dial and to listen on: `HOST:PORT` and `TYPE:HOST:PORT`."""
 
-from __future__ import annotations
-
 import ipaddress
 import re
 from dataclasses import dataclass

@@ -8,8 +8,6 @@ libuv runs two name lookups at a time, and uvloop's `sock_connect` queues there 
 name server is silent no connection would be made at all, and the loop would not close.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import socket

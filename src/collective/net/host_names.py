@@ -3,8 +3,6 @@
 An outdated address costs only a dial, since a peer proves who it is with its certificate.
 """
 
-from __future__ import annotations
-
 import asyncio
 import socket
 from collections.abc import Callable, Mapping

@@ -1,7 +1,5 @@
 """Listening sockets for every address of a host, clear errors when one cannot be bound, and accepting at them."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import errno

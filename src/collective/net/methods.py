@@ -6,8 +6,6 @@ DataStore, a version) is judged by its handler; `needs` says by which right. `do
 these tables.
 """
 
-from __future__ import annotations
-
 from collections.abc import Buffer, Callable, Mapping, Sequence
 from dataclasses import dataclass
 from enum import Flag, auto

@@ -5,12 +5,10 @@ that the caller announces binds both ends, so the other home needs no part in th
 where the caller does not see the handshake, or sends little: TCP's rate on a lossy line is proportional to their size.
 """
 
-from __future__ import annotations
-
 import asyncio
 import socket
 from collections.abc import Callable, Coroutine
-from typing import Any, TypeVar
+from typing import Any
 
 from aiohappyeyeballs import AddrInfoType, start_connection
 
@@ -26,7 +24,6 @@ STALL_ROUND_TRIPS = 4
 REMEMBERED_SECONDS = 3600.0  # finding it out again delays one dial
 MAX_HOSTS = 256
 
-Connected = TypeVar("Connected")
 
 _small_until = BoundedMap[str, float](MAX_HOSTS)  # by numeric address; the event loop's time
 
@@ -53,7 +50,7 @@ async def open_socket(host: str, port: int, *, small: bool = False) -> socket.so
     return await start_connection(found, happy_eyeballs_delay=STAGGER_SECONDS, socket_factory=new_socket)
 
 
-async def shake_hands(
+async def shake_hands[Connected](
     opened: socket.socket,
     place: tuple[str, int],
     round_trip_seconds: float,

@@ -4,8 +4,6 @@ A Raspberry Pi 4 and many NAS processors have no instructions for AES. ChaCha20-
 time there, so new chunks and data connections prefer it.
 """
 
-from __future__ import annotations
-
 import os
 from functools import cache
 from pathlib import Path

@@ -1,21 +1,17 @@
 """Dials several addresses of a peer, staggered: a dead one costs a moment, not its timeout. Source: RFC 8305."""
 
-from __future__ import annotations
-
 import asyncio
 import socket
 from collections.abc import Callable, Coroutine, Iterator, Sequence
 from contextlib import contextmanager
-from typing import Any, TypeVar
+from typing import Any
 
 from collective.core.tasks import end_all
 
 STAGGER_SECONDS = 0.25  # RFC 8305, section 8
 
-Won = TypeVar("Won")
 
-
-async def first_to_succeed(
+async def first_to_succeed[Won](
     attempts: Sequence[Callable[[], Coroutine[Any, Any, Won]]],
     dispose: Callable[[Won], object],
     stagger_seconds: float = STAGGER_SECONDS,

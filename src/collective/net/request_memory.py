@@ -4,8 +4,6 @@ A connection asks for memory as soon as it knows a request's length, before it b
 exceeds its quota waits or is disconnected: each member always gets `own_bytes`.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable
 

@@ -4,8 +4,6 @@ OpenSSL checks that a chain leads to the federation's root, with its name constr
 then judges by the same certificates who the peer is and whether it may connect, never by host name or address.
 """
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import os

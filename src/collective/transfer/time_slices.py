@@ -1,13 +1,8 @@
 """Cuts long work into slices, so that users' changes get the catalogue's one writer thread in between."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
-from typing import TypeVar
 
 from collective.catalog import Write
-
-Item = TypeVar("Item")
 
 
 async def in_slices(write: Write, steps: Iterator[None]) -> None:
@@ -20,6 +15,6 @@ async def in_slices(write: Write, steps: Iterator[None]) -> None:
         continue
 
 
-def by_count(items: Sequence[Item], most: int) -> Iterator[list[Item]]:
+def by_count[Item](items: Sequence[Item], most: int) -> Iterator[list[Item]]:
     """The items in order, in batches of up to `most`."""
     return (list(items[start : start + most]) for start in range(0, len(items), most))

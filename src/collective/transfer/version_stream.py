@@ -1,7 +1,5 @@
 """A version's plain bytes, in order, into a file or a pipe."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 from collections.abc import Awaitable, Callable

@@ -3,8 +3,6 @@
 aiohttp takes 10 MB of memory and a third of a second to load, which a home without visitors saves.
 """
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import importlib

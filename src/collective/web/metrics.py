@@ -5,8 +5,6 @@ loopback, so only requests with the dashboard's token get the names. Others get 
 rules that compare labels still work.
 """
 
-from __future__ import annotations
-
 import asyncio
 import hmac
 import secrets
@@ -14,7 +12,6 @@ from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from itertools import accumulate
-from typing import TypeVar
 
 from aiohttp import web
 from prometheus_client.exposition import choose_encoder
@@ -31,7 +28,6 @@ from collective.web.sources import Report, StatusSources
 AnswerTimes = Mapping[tuple[str, str], PathTimes]
 Paths = Sequence[tuple[str, PathView]]
 Rows = Iterable[tuple[Sequence[str], object]]  # the labels' values, and the value
-_Family = TypeVar("_Family", GaugeMetricFamily, CounterMetricFamily)
 # their values are no names
 PLAIN_LABELS = {"kind", "severity", "certificate", "state", "path", "copies", "method", "code", "le"}
 WORD_DIGITS = 10  # of a pseudonym: among a thousand names, two collide in one of a million homes
@@ -92,7 +88,7 @@ def families(
     yield from _stores(report)
 
 
-def _fill(family: _Family, rows: Rows) -> _Family:
+def _fill[Family: (GaugeMetricFamily, CounterMetricFamily)](family: Family, rows: Rows) -> Family:
     """One value for each set of labels: two of the same would make Prometheus refuse the whole answer."""
     for labels, value in {tuple(labels): value for labels, value in rows}.items():
         if isinstance(value, int | float):  # None: not known now

@@ -4,8 +4,6 @@ Metrics and dashboard have modules of their own, which add their routes here. Ev
 `_guarded`: a browser that was led here by another site's name for this machine (DNS rebinding) is refused.
 """
 
-from __future__ import annotations
-
 import asyncio
 import socket
 from collections.abc import Set

@@ -1,7 +1,5 @@
 """The data of the web pages, as functions that the coordinator provides."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 from collections.abc import Awaitable, Callable, Iterable, Mapping

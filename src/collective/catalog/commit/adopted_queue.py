@@ -3,8 +3,6 @@
 They fit there unchanged, since an adoption keeps inode numbers, version ids and keys (docs/protocol/adoption.md).
 """
 
-from __future__ import annotations
-
 from contextlib import suppress
 from dataclasses import replace
 

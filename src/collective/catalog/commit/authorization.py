@@ -9,8 +9,6 @@ names and contents. With WRITE and without READ, it learns only the outcome for 
 file still has the content that it wrote.
 """
 
-from __future__ import annotations
-
 from contextlib import suppress
 from functools import cached_property
 

@@ -10,8 +10,6 @@ Accepted changes are applied in memory (catalog/tree/inode_tables). Where they f
 those rows with it, and does not apply them a second time.
 """
 
-from __future__ import annotations
-
 import errno
 from collections import Counter
 from collections.abc import Mapping, Sequence

@@ -11,8 +11,6 @@ A conflict name is `name (conflict bob 2026-11-22 1f3a).ext`: the writer's membe
 operation's id. Later changes of the same writer that still name the original place are redirected there.
 """
 
-from __future__ import annotations
-
 import stat
 from dataclasses import dataclass
 

@@ -8,8 +8,6 @@ are `LASTING`. The others bind only changes that were made before the refusal ar
 refused removal, or remove files to get below a quota.
 """
 
-from __future__ import annotations
-
 import errno
 from collections import defaultdict
 from collections.abc import Container, Iterator, Sequence

@@ -12,8 +12,6 @@ Two copies of one home rarely give out the same number: each lease begins at a r
 anew before it creates a file in an own DataStore. Open files and queued changes then survive the repair of a fork.
 """
 
-from __future__ import annotations
-
 import os
 
 from collective.catalog.feeds.writer import FeedWriter

@@ -15,8 +15,6 @@ What this home, as the owner, refuses of its own mounts' changes is kept here as
 succeeded long ago, so the user must be able to find the change.
 """
 
-from __future__ import annotations
-
 import math
 from collections import defaultdict
 from collections.abc import Iterable, Sequence

@@ -5,8 +5,6 @@ compare-and-set change gets that error; all other changes are settled by catalog
 reserved for an operation on its way (docs/protocol/write-queue.md) is an obstacle to all others.
 """
 
-from __future__ import annotations
-
 import errno
 import stat
 from collections.abc import Callable, Container, Iterator, Mapping

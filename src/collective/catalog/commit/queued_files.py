@@ -1,7 +1,5 @@
 """The files that this home's queued changes write, whether or not their DataStore is readable or shown here."""
 
-from __future__ import annotations
-
 import math
 import stat
 from collections import ChainMap

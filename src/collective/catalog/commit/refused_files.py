@@ -1,7 +1,5 @@
 """Which files the owner of a DataStore has refused, for a writer that is about to report them as stored."""
 
-from __future__ import annotations
-
 import math
 
 from collective.catalog.commit.adopted_queue import replacement_of

@@ -3,8 +3,6 @@
 The changes that come here fit the tree (catalog/commit/preconditions): the inodes that they name exist.
 """
 
-from __future__ import annotations
-
 import errno
 import stat
 from collections import Counter

@@ -15,8 +15,6 @@ Small results are cached until the next commit of any process. A request makes t
 repeats most of them. Each takes SQLite 20 to 40 us, mostly for its locks; the WAL index shows a commit in 1 us.
 """
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import os
@@ -29,7 +27,7 @@ from contextlib import AbstractContextManager, contextmanager
 from itertools import chain, islice
 from operator import length_hint
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 from google.protobuf.message import DecodeError, Message
 
@@ -56,7 +54,6 @@ FAILED_SYNCS = (sqlite3.SQLITE_IOERR_FSYNC, sqlite3.SQLITE_IOERR_DIR_FSYNC)  # S
 # a temporary file fails with these on a full disk, past a quota, and without a free inode
 NO_TEMPORARY_FILE = (sqlite3.SQLITE_FULL, sqlite3.SQLITE_IOERR_WRITE, sqlite3.SQLITE_CANTOPEN)
 UNDECODABLE = ("Could not decode to UTF-8", "user-defined function raised")  # a text column; in `removed_mode`
-_Message = TypeVar("_Message", bound=Message)
 _ONE_ROW = re.compile(r"([^?]*VALUES )(\((?:\?, )*\?\))([^?]*)")  # all parameters stand in one row of VALUES
 _Locked = tuple[sqlite3.Connection, AbstractContextManager[object]]  # with the lock that its queries hold
 
@@ -218,7 +215,7 @@ class Database:
         """Record that a row is not what was written; the error to raise."""
         return record_damage(self.path, reason)
 
-    def decode(self, kind: type[_Message], stored: bytes | None) -> _Message:
+    def decode[Kind: Message](self, kind: type[Kind], stored: bytes | None) -> Kind:
         """The message in a column, empty for NULL. Each was decoded before it was stored. Raises: Misconfigured."""
         try:
             return kind.FromString(stored or b"")

@@ -6,8 +6,6 @@ database. A coordinator that starts checks again: a failed read looks like damag
 Only what cannot have come from another member in that form counts as damage.
 """
 
-from __future__ import annotations
-
 import os
 from contextlib import suppress
 from pathlib import Path

@@ -4,8 +4,6 @@
 present one: a mount that runs on through an upgrade goes on with its own program.
 """
 
-from __future__ import annotations
-
 import contextlib
 import shutil
 import sqlite3

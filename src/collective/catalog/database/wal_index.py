@@ -1,7 +1,5 @@
 """SQLite's `-shm` file, which all processes of a database in WAL mode share. Source: sqlite.org/walformat.html."""
 
-from __future__ import annotations
-
 import ctypes
 import fcntl
 import mmap
@@ -57,7 +55,7 @@ def map_header(database: Path) -> ctypes.Array[ctypes.c_char] | None:
         libc.mmap.restype = ctypes.c_void_p
         libc.mmap.argtypes = [ctypes.c_void_p, ctypes.c_size_t, *[ctypes.c_int] * 3, ctypes.c_long]
         address = libc.mmap(None, HEADER_BYTES, mmap.PROT_READ, mmap.MAP_SHARED, opened, 0)
-    except (OSError, StopIteration, AttributeError):
+    except OSError, StopIteration, AttributeError:
         return None
     if address is None or address == ctypes.c_void_p(-1).value:
         return None

@@ -9,8 +9,6 @@
 An entry further ahead is a `Gap`: pull what is missing. The same seq of the head's epoch with another hash is a fork.
 """
 
-from __future__ import annotations
-
 from enum import Enum, IntEnum
 from typing import NamedTuple
 

@@ -7,11 +7,8 @@
 The header carries the hash of the public part, so that the encrypted part is bound to it too.
 """
 
-from __future__ import annotations
-
 import os
 from dataclasses import dataclass
-from typing import TypeVar
 
 from blake3 import blake3
 from cryptography.exceptions import InvalidSignature, InvalidTag
@@ -31,7 +28,6 @@ MAX_ENTRY_BYTES = MIB + 64 * 1024  # … or 1 MiB of them, with room for the env
 SALT_BYTES = 32
 MAX_SEQ = (1 << 48) - 1  # also of epochs; a change's place is its entry's seq times 1,024
 MAX_LAMPORT = (1 << 63) - 1  # what a column holds
-_Message = TypeVar("_Message", bound=Message)
 Body = feed_pb2.RootBody | feed_pb2.MemberBody | feed_pb2.StorePublic
 
 _HASH_CONTEXT = "collective 2026 feed entry 1"
@@ -205,7 +201,7 @@ def decrypt_sub_path(store_key: bytes, store_id: bytes, encrypted: bytes) -> byt
     """The folder, None when it was encrypted under another key."""
     try:
         return AESGCM(_sub_path_key(store_key)).decrypt(encrypted[:12], encrypted[12:], store_id)
-    except (InvalidTag, ValueError):
+    except InvalidTag, ValueError:
         return None
 
 
@@ -233,7 +229,7 @@ def epoch_start_of(entry: ParsedEntry, kind: str) -> feed_pb2.EpochStart | None:
     return body.epoch_start if body.HasField("epoch_start") else None
 
 
-def decode(kind: type[_Message], raw: bytes) -> _Message:
+def decode[Kind: Message](kind: type[Kind], raw: bytes) -> Kind:
     """A signed message; one that cannot be decoded is empty."""
     try:
         return kind.FromString(raw)

@@ -12,8 +12,6 @@ An image of a whole disk, or a snapshot, brings both back, and is not noticed. T
 that is up to date (`is_moved`).
 """
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import os
@@ -180,7 +178,7 @@ def _noted(folder: Path) -> tuple[int, int] | None:
     try:
         inode, changed_ns = (folder / NOTE_NAME).read_text(encoding="ascii").split()
         return int(inode), int(changed_ns)
-    except (FileNotFoundError, NotADirectoryError, ValueError):
+    except FileNotFoundError, NotADirectoryError, ValueError:
         return None
 
 

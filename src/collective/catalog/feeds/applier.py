@@ -5,8 +5,6 @@ applied in order when the key comes; hosts never get it and follow all the same.
 always stored; its invalid operations are skipped (catalog/state/attempts).
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from functools import partial
 

@@ -4,8 +4,6 @@ for their answers.
 The list is kept beside the database, which may be restored from an older copy that does not know of a contact yet.
 """
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 from collective.core.errors import Full, Misconfigured

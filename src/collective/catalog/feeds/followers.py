@@ -1,7 +1,5 @@
 """How far other members have a store feed. Once its owner is removed, they alone can tell where it ends."""
 
-from __future__ import annotations
-
 from collective.catalog.feeds.writer import FeedWriter
 from collective.catalog.models import DataStore
 

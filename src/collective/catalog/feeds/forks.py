@@ -8,8 +8,6 @@ their chain to an entry that outranks its head: one of a later epoch, and at the
 epoch. So the writer opens its next epoch on the longest branch, and all followers switch to that one.
 """
 
-from __future__ import annotations
-
 from collective.catalog.database.connection import Database
 from collective.catalog.entries.chain_rules import Feed, ForkState
 from collective.catalog.entries.entry import MAX_SEQ, ParsedEntry, epoch_start_of, parse_entry

@@ -4,8 +4,6 @@ A recovery may end without such a feed, and a removed owner makes no new snapsho
 own nodes may hold chunks of versions that the database does not know.
 """
 
-from __future__ import annotations
-
 from collective.catalog.database.connection import Database
 from collective.catalog.queries.reader import Reader
 from collective.wire import feed_pb2

@@ -12,8 +12,6 @@ fork             kept as evidence           the same                   the same,
 A forked feed stays at its head until another branch has won (catalog/feeds/forks).
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 
 from collective.catalog.entries.chain_rules import EntryAction, Feed, FeedState, Fork, ForkState, Gap, judge

@@ -5,8 +5,6 @@ The result equals a complete rebuild (tested). A store's tree may be rebuilt bef
 (`go_back`): then that transaction is short. The entries are kept, as evidence and for their owner.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from collective.catalog.database.connection import Database

@@ -12,8 +12,6 @@ and once each.
 Source: a model of the protocol; with any weaker rule acknowledged writes were lost.
 """
 
-from __future__ import annotations
-
 import threading
 from collections import Counter
 from collections.abc import Callable, Iterable, Mapping

@@ -5,8 +5,6 @@ the first entry encrypted with it. "Who can read" is "for whom it was wrapped". 
 usable key gets none, and does not delay the others.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterator
 

@@ -4,8 +4,6 @@ A migration asks for a step by setting the step's key in the table `meta`; the s
 next opened.
 """
 
-from __future__ import annotations
-
 from functools import partial
 
 from collective.catalog.database.connection import Database

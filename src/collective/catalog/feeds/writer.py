@@ -5,13 +5,10 @@ the database before it is sent to another home. A head that the disk refuses hol
 that is committed by then.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
-from typing import TypeVar
 
 from cryptography import x509
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
@@ -38,7 +35,6 @@ from collective.core.rare_events import RareEvents
 from collective.wire import feed_pb2
 
 ChooseHosts = Callable[[bytes, int, Sequence[str]], Sequence[str]]
-_Operation = TypeVar("_Operation", feed_pb2.RootOperation, feed_pb2.MemberOperation)
 # each kind of change has one field, in a root operation or in a member operation
 _FIELDS: dict[object, str] = {
     one.message_type: one.name
@@ -291,7 +287,9 @@ class FeedWriter:
         """As `publish`, to the root feed: admissions, removals and so on. Raises: as `append_root`."""
         self.append_root([self._operation(feed_pb2.RootOperation, change) for change in changes])
 
-    def _operation(self, kind: type[_Operation], change: Message) -> _Operation:
+    def _operation[Operation: (feed_pb2.RootOperation, feed_pb2.MemberOperation)](
+        self, kind: type[Operation], change: Message
+    ) -> Operation:
         operation = kind(id=feed_pb2.OperationId(writer=self.own_domain, random=os.urandom(16)))
         getattr(operation, _FIELDS[change.DESCRIPTOR]).CopyFrom(change)
         return operation

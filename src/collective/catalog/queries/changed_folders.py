@@ -1,7 +1,5 @@
 """Which folders of the library changed: names in them, or contents of their files."""
 
-from __future__ import annotations
-
 import json
 import stat
 from collections import defaultdict

@@ -3,8 +3,6 @@
 `JoinedTree` lays what waits in the outbox on top.
 """
 
-from __future__ import annotations
-
 import builtins
 import json
 import stat

@@ -1,7 +1,5 @@
 """How many copies are placed on members, and how many of these are missing: from totals kept with every change."""
 
-from __future__ import annotations
-
 from typing import Any, Literal, NamedTuple
 
 from collective.catalog.queries.reader import Reader

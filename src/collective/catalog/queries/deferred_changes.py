@@ -4,8 +4,6 @@ Changes without a common inode commute. So an inode is shown as the whole queue 
 all that this one depends on, applied in the queue's order (tested with random changes).
 """
 
-from __future__ import annotations
-
 from array import array
 from collections.abc import Iterable, Sequence
 from heapq import heappop, heappush

@@ -7,8 +7,6 @@
 The DataStore must be readable here. Chunks whose list is missing here do not count.
 """
 
-from __future__ import annotations
-
 import json
 import sys
 from collections import Counter

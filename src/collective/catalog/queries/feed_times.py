@@ -5,8 +5,6 @@ times: when each kept content ended, and each inode's ctime. It does not say whe
 since. So it gives two bounds, between which files were only added.
 """
 
-from __future__ import annotations
-
 from itertools import accumulate
 
 from collective.catalog.entries.chain_rules import Feed

@@ -1,7 +1,5 @@
 """The folder that a DataStore was made from (`--from-folder`). The old DataStore keeps its files as removed ones."""
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Iterator

@@ -5,8 +5,6 @@ this home wants changed in another member's DataStore is seen here at once, from
 came back.
 """
 
-from __future__ import annotations
-
 import builtins
 import math
 import struct
@@ -14,7 +12,7 @@ import threading
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from functools import partial
-from typing import TYPE_CHECKING, TypeGuard, TypeVar
+from typing import TYPE_CHECKING, TypeGuard
 
 from collective.catalog.models import (
     DataStore,
@@ -40,7 +38,6 @@ if TYPE_CHECKING:
 
 MAX_ROWS_REAPPLIED = 32  # after each entry while one is refused: 5 ms on the event loop of a mount
 _ROW = struct.Struct("q16s")  # a queued change's number, and the random part of its id
-_Answer = TypeVar("_Answer")
 _WITH_STORES = """
     WITH RECURSIVE stores (id) AS (
         SELECT min(feed_id) FROM staged
@@ -125,7 +122,7 @@ class JoinedTree:
             self._queued = counters.joined, counters.queue, queued
         return self._committed_at(counters.joined), queued
 
-    def _ask(self, ino: int, question: Callable[[CommittedTree | Overlay], _Answer]) -> _Answer:
+    def _ask[Answer](self, ino: int, question: Callable[[CommittedTree | Overlay], Answer]) -> Answer:
         """Ask the tree that shows this inode."""
         committed, queued = self._look()
         if ino >> NUMBER_BITS not in queued:

@@ -1,7 +1,5 @@
 """How a DataStore's names have changed since an entry: the renames and hard links, which only the entries record."""
 
-from __future__ import annotations
-
 import stat
 from bisect import bisect_right
 from collections import Counter

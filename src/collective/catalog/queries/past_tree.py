@@ -5,8 +5,6 @@ Undoing later entries gives the names of that time (`past_names`). Without them,
 last name, and a folder that was made later shows if something of that time was moved into it.
 """
 
-from __future__ import annotations
-
 import builtins
 import json
 import math

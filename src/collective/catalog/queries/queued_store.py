@@ -4,8 +4,6 @@ Refused files stay readable whatever another member removes: they are shown wher
 them.
 """
 
-from __future__ import annotations
-
 import json
 import stat
 from collections.abc import Iterable, Sequence

@@ -4,8 +4,6 @@ The mount and the commands open the database with this while the coordinator wri
 connection. Nothing here changes anything.
 """
 
-from __future__ import annotations
-
 import stat
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import replace
@@ -727,7 +725,7 @@ def _read_certificate(der: bytes) -> x509.Certificate:
 def _is_intact(entry: bytes, digest: object) -> bool:
     try:
         return parse_entry(entry).hash == digest
-    except (Corrupt, Misconfigured):
+    except Corrupt, Misconfigured:
         return False
 
 

@@ -1,8 +1,6 @@
 """What the root feed says beside the member list: whose home signs there, until when the root counts, who may take
 over."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 

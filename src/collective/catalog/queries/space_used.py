@@ -4,8 +4,6 @@ files           as they are, up to the quota: a removed file frees its space at 
 earlier ones    up to as much again; what they take beyond is not left for files
 """
 
-from __future__ import annotations
-
 import json
 import shlex
 import stat

@@ -5,8 +5,6 @@ member has answered when it says that it follows the present epochs of this home
 of them (`FollowReply.keeps_nothing`): what it had was returned, and is signed again.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 
 from collective.catalog.feeds.contacts import never_connected

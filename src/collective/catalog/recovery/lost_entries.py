@@ -1,7 +1,5 @@
 """Records the own store feeds whose last entries neither a restored database nor any other member had."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from collective.catalog.feeds.rollback_check import lost_head

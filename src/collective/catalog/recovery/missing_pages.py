@@ -1,8 +1,6 @@
 """Pages of versions held here that the database lacks, after a loss or restore. They are fetched from other holders
 (transfer/feeds/page_recovery)."""
 
-from __future__ import annotations
-
 from collective.catalog.feeds.writer import FeedWriter
 from collective.catalog.queries.reader import Reader
 

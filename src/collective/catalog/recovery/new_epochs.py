@@ -1,7 +1,5 @@
 """Open a new epoch on every own feed that is unverified after a rollback, once all members have answered."""
 
-from __future__ import annotations
-
 import os
 
 from collective.catalog.feeds.contacts import begin_contacts

@@ -7,14 +7,12 @@ overrides, in whatever order the entries are returned: a member could otherwise 
 are never reapplied; a new epoch based before one cancels it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Mapping
 from copy import deepcopy
 from dataclasses import replace
 from functools import cache, partial
 from itertools import groupby
-from typing import Any, TypeVar
+from typing import Any
 
 from collective.catalog.commit.batch import Batch, writer_and_owner
 from collective.catalog.commit.inode_numbers import is_leased
@@ -153,12 +151,11 @@ def _report_refused(writer: FeedWriter, store: DataStore, operation: feed_pb2.Tr
     )
 
 
-Operation = TypeVar("Operation", feed_pb2.RootOperation, feed_pb2.MemberOperation)
 Subject = tuple[str, bytes]
 Settings = dict[str, Any]  # the fields that are set in a DataStore definition
 
 
-def _not_outdated(
+def _not_outdated[Operation: (feed_pb2.RootOperation, feed_pb2.MemberOperation)](
     writer: FeedWriter, kind: str, entry: ParsedEntry, operations: Iterable[Operation]
 ) -> Iterator[Operation]:
     """Those that are not on the chain, and whose subject no later operation decided. Withdrawals always count, and a
@@ -181,9 +178,7 @@ def _not_outdated(
             settings = _settings_in(operation)
             for before, after in changes:
                 _apply_difference(settings, before, after)
-            yield feed_pb2.MemberOperation(
-                id=operation.id, datastore=feed_pb2.DataStoreDefinition(**settings)
-            )
+            yield feed_pb2.MemberOperation(id=operation.id, datastore=feed_pb2.DataStoreDefinition(**settings))
 
 
 def _settings_in(operation: feed_pb2.RootOperation | feed_pb2.MemberOperation) -> Settings:

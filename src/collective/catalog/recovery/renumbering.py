@@ -5,8 +5,6 @@ the chain gets another, and all later operations of its branch follow it there. 
 under the writer `branch ID`.
 """
 
-from __future__ import annotations
-
 import stat
 from collections.abc import Iterable
 from functools import cache, partial

@@ -4,8 +4,6 @@ They are sent once for every epoch that their feed opens: an owner whose databas
 each operation is absorbed once. They stay here as evidence.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from collective.catalog.entries.chain_rules import ForkState

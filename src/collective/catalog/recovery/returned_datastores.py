@@ -4,8 +4,6 @@ repeat.
 A deletion is left out even where the DataStore is empty: its files may be queued, or still be with an absent member.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from dataclasses import replace
 

@@ -5,8 +5,6 @@ withdrawal can return just the grant: signatures do not reveal a truncation. Ref
 out after every loss, so the owner is asked to review them.
 """
 
-from __future__ import annotations
-
 from collective.catalog.feeds.rollback_check import lost_head
 from collective.catalog.feeds.writer import FeedWriter
 from collective.catalog.queries.reader import Reader

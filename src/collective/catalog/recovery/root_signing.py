@@ -7,8 +7,6 @@
 What the others had signed meanwhile comes back as superseded entries, and is signed again (recovery/reapply).
 """
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey

@@ -1,16 +1,12 @@
 """A dict with a number for each of a million files, in a third of the memory."""
 
-from __future__ import annotations
-
 import sqlite3
 import weakref
-from typing import Generic, TypeVar
 
 PLAIN_ITEMS = 50_000  # 10 MB; each further one takes some microseconds to set or get
-Key = TypeVar("Key", int, tuple[int, bytes])
 
 
-class PackedMap(Generic[Key]):
+class PackedMap[Key: (int, tuple[int, bytes])]:
     """The first items lie in a dict, the others in an in-memory table of SQLite. For one thread at a time."""
 
     def __init__(self) -> None:

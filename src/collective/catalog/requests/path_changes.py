@@ -5,8 +5,6 @@ Conflict, and nothing is planned. Changes of whole folders take several steps: o
 and a step that no longer fits when it is committed is not done.
 """
 
-from __future__ import annotations
-
 import stat
 from collections.abc import Iterator
 from shlex import quote

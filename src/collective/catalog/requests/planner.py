@@ -6,8 +6,6 @@ change: the rest of a request that was done in part must not be taken for that p
 says what it expects to find.
 """
 
-from __future__ import annotations
-
 import stat
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """Requests by path, of whatever kind, as plans of tree operations."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Generator, Iterator
 from typing import Any
 

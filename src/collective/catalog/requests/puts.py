@@ -1,7 +1,5 @@
 """Plans of `put`: one file, or many files, folders and links at once."""
 
-from __future__ import annotations
-
 import stat
 from collections import defaultdict
 from collections.abc import Sequence

@@ -4,8 +4,6 @@ What was removed together is restored together: removals inside a folder with pa
 file that was removed from it weeks before stays removed.
 """
 
-from __future__ import annotations
-
 import stat
 from array import array
 from collections import defaultdict

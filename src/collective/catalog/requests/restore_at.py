@@ -4,8 +4,6 @@ It compares the two trees path by path and changes nothing outside the folder: a
 a copy. Files that are as they were stay untouched, so a repeated request continues one that was interrupted.
 """
 
-from __future__ import annotations
-
 import heapq
 import stat
 from collections.abc import Generator, Iterator

@@ -3,8 +3,6 @@
 The removal of a name that was not a file's last is recorded only in its entry, so these functions read entries.
 """
 
-from __future__ import annotations
-
 import stat
 from collections.abc import Container, Generator, Iterator, Set
 
@@ -96,7 +94,7 @@ def bring_names_alone(
     """
     try:
         existing = plan.number_at(names) if names else ROOT_NUMBER
-    except (Conflict, NotFound):  # its folder is gone
+    except Conflict, NotFound:  # its folder is gone
         existing = None
     found: list[feed_pb2.Unlink] = []
     if existing is None and (to_names or destination.endswith(b"/")):

@@ -6,8 +6,6 @@ time, and editors that keep a backup rename the old one to `NAME~`. A version is
 in the DataStore's feed.
 """
 
-from __future__ import annotations
-
 import math
 import stat
 from bisect import bisect_right

@@ -1,7 +1,5 @@
 """What must hold before this home deletes anything: every entry that may need a chunk has arrived or was returned."""
 
-from __future__ import annotations
-
 from collections.abc import Container
 from typing import Any
 

@@ -18,8 +18,6 @@ The same applies while rolled-back entries have not been returned to their owner
 versions; while a DataStore's snapshot is missing here; and for an adopted version that this home states as lost.
 """
 
-from __future__ import annotations
-
 from collections.abc import Container, Generator, Iterator, Set
 from dataclasses import dataclass, field
 from itertools import dropwhile
@@ -204,7 +202,7 @@ class _Search:
                         self._chunks.remove(id_)
                 elif must_be_here:
                     raise _list_is_lost()
-            except (NotFound, Corrupt):
+            except NotFound, Corrupt:
                 if store_id in self._own:
                     raise
                 self.lacking.add(store_id)

@@ -6,8 +6,6 @@
 A file counts as opened when programs read it through this home's mounts, or when it was changed last.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping, Sequence
 from functools import cache
 from itertools import islice

@@ -4,8 +4,6 @@ A pin is on an inode, so it goes along when the file or folder is renamed. Such 
 not placed, so their owner makes no fewer elsewhere.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 from typing import NamedTuple
 

@@ -6,8 +6,6 @@
 As with pins, this is on an inode, such copies are stated and not placed, and they are no surplus.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from typing import NamedTuple

@@ -7,8 +7,6 @@ Everything is judged in the transaction that signs. Contents that were never mea
 being written, or of a change that was refused) are named by nothing from the beginning, and released after a day.
 """
 
-from __future__ import annotations
-
 import json
 from bisect import bisect_left
 from collections.abc import Iterable, Iterator, Sequence

@@ -4,8 +4,6 @@ About once a day of running, the positions of own DataStores' feeds are noted. W
 at least as old as the note. Running time that a crash loses makes contents younger, never older.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from collective.catalog.feeds.writer import FeedWriter

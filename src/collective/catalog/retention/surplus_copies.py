@@ -9,8 +9,6 @@ Only statements of members that are in step now count, so that none is older tha
 The owner's own copy goes in this way too where files may leave its home (retention/overflow).
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Container, Iterable, Sequence
 
 from collective.catalog.feeds.writer import FeedWriter

@@ -5,8 +5,6 @@ found --needed again--> forgotten here
   +--deleted--> remembered for seven days: an upload that was answered "it is there" is asked to send it again
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass
 from itertools import islice

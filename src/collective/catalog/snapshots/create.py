@@ -3,8 +3,6 @@
 due --blocks written--> stored here --laid out as two versions--> an entry of the feed refers to them
 """
 
-from __future__ import annotations
-
 import sqlite3
 from contextlib import closing
 

@@ -1,7 +1,5 @@
 """The snapshots that a feed keeps, and who holds them."""
 
-from __future__ import annotations
-
 from collections.abc import Set
 from dataclasses import dataclass
 

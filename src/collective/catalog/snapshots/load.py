@@ -1,7 +1,5 @@
 """Start a store feed from a snapshot: the tables are what its base left, and the entries after it follow."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from collective.catalog.entries.chain_rules import Feed, FeedState

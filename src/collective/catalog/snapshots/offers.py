@@ -4,8 +4,6 @@ An offer is the signed entry that points to the snapshot. It has the layouts of 
 verified wherever they come from.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from collective.catalog.entries.entry import MAX_SEQ, ParsedEntry, parse_entry, parse_store_public

@@ -3,8 +3,6 @@
 The blocks of that snapshot stay in the database: a rollback to a later entry rebuilds the tables from them.
 """
 
-from __future__ import annotations
-
 from collective.catalog.feeds.writer import FeedWriter
 from collective.catalog.state.snapshot_blocks import stored_blocks
 from collective.core.errors import Conflict, NotFound

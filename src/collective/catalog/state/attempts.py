@@ -5,8 +5,6 @@ entry and the tables, so that every home skips the same operations; a full disk 
 error.
 """
 
-from __future__ import annotations
-
 import sqlite3
 from collections.abc import Callable
 

@@ -4,8 +4,6 @@ by name      gained and lost versions, statement after statement; only its write
 by a head    everything placed on the member up to there, except what is named; until its first statement by name
 """
 
-from __future__ import annotations
-
 from collective.catalog.database.connection import Database
 from collective.catalog.state.validation import check_holding
 from collective.wire import feed_pb2

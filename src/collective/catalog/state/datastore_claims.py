@@ -7,8 +7,6 @@
 The rows outlive the definitions: entries that are rolled back and return find their place.
 """
 
-from __future__ import annotations
-
 from collective.catalog.database.connection import Database
 from collective.catalog.entries.entry import store_feed_id
 from collective.catalog.state import shadow_tree

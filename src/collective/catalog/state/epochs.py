@@ -1,7 +1,5 @@
 """The epochs on a feed's chain, where two chains of one feed meet, and entries that are on no chain any more."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from collective.catalog.database.connection import Database

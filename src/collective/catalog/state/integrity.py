@@ -1,7 +1,5 @@
 """Checks of whole tables for damage: before a snapshot is signed, and for `doctor`."""
 
-from __future__ import annotations
-
 import sqlite3
 from collections.abc import Callable
 from contextlib import closing

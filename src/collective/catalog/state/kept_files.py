@@ -6,8 +6,6 @@ restic's locks, and borg's locks, nonce and index, which borg can rebuild. They 
 never gets such a name: it could be removed then.
 """
 
-from __future__ import annotations
-
 import re
 import stat
 from collections.abc import Callable

@@ -1,8 +1,6 @@
 """What root and member entries change: who is a member, their keys, member records, DataStores, grants, wraps,
 statements, invites, key backups."""
 
-from __future__ import annotations
-
 from copy import deepcopy
 from functools import lru_cache
 

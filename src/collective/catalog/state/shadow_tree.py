@@ -8,8 +8,6 @@ slices. An interrupted build is deleted; nothing of it counted. A store's tree c
 `TREE_TABLES`, including absorbed ids and refused changes.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from dataclasses import dataclass
 

@@ -7,8 +7,6 @@ equals one that applied every entry. A snapshot is trusted as far as its owner's
 could produce (dangling or invalid names, folder cycles, versions without chunks) is refused.
 """
 
-from __future__ import annotations
-
 import sqlite3
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import closing

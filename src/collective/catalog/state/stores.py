@@ -1,7 +1,5 @@
 """What a store entry changes: layouts and placements from its public part, the tree from its encrypted part."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from functools import partial
 

@@ -4,8 +4,6 @@ Each check judges a message by itself, without a clock and without other data: e
 skips the same operations. Each raises Refused with the reason.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from google.protobuf.message import Message

@@ -7,8 +7,6 @@ Operations change rows in memory, and `write` stores the result: an entry that f
 once. Until then the database is unchanged, so the owner can also try changes here before it signs them.
 """
 
-from __future__ import annotations
-
 import stat
 import zlib
 from collections import defaultdict

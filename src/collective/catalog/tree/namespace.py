@@ -10,8 +10,6 @@ A DataStore that cannot be read here, with one inside that can, is such a folder
 what leads to something readable, nothing else.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Container, Sequence
 from dataclasses import dataclass, field
 from datetime import UTC, datetime

@@ -7,8 +7,6 @@ reason, at every member alike, and then changes nothing. A tree is anything with
 equals the live one; applying a prefix again changes nothing; a view and the tables agree on every operation.
 """
 
-from __future__ import annotations
-
 import stat
 from dataclasses import dataclass
 from typing import Protocol

@@ -10,8 +10,6 @@ the library. Each operation costs O(1); in a directory that the overlay made its
 thread-safe.
 """
 
-from __future__ import annotations
-
 import builtins
 import stat
 from collections.abc import Callable, Iterable, Mapping, Sequence

@@ -1,7 +1,5 @@
 """The overrides of an overlay: the new state of each changed node, name or attribute, with its pending operations."""
 
-from __future__ import annotations
-
 import bisect
 import marshal
 from collections.abc import Iterator, Mapping, Sequence

@@ -3,8 +3,6 @@
 It runs the commands that a person would type, and explains what they do.
 """
 
-from __future__ import annotations
-
 import os
 import shutil
 import signal

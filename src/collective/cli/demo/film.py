@@ -1,7 +1,5 @@
 """The demo's film: made by ffmpeg on the spot, or the one that was named."""
 
-from __future__ import annotations
-
 import hashlib
 import json
 import os

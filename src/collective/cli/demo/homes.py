@@ -1,7 +1,5 @@
 """The demo's homes: each a folder, three ports and a coordinator in a session of its own, run by typed commands."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import os

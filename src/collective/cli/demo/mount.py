@@ -1,7 +1,5 @@
 """The demo's mount at carol's: what it needs, how it is put up and taken away."""
 
-from __future__ import annotations
-
 import contextlib
 import importlib.util
 import os

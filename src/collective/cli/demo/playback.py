@@ -3,8 +3,6 @@
 The decoder is fed by a thread through a queue, so that only the source can make the pace falter, never the decoder.
 """
 
-from __future__ import annotations
-
 import contextlib
 import hashlib
 import queue

@@ -4,8 +4,6 @@ A feed is written by one process. When a coordinator runs, it is the writer and 
 when none runs, the command takes the home's lock and the very same handlers run in its own process.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import shlex

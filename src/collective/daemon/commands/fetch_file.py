@@ -1,7 +1,5 @@
 """Downloads one file of the library into a hidden partial file, and renames that when it is complete."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import errno
@@ -229,7 +227,7 @@ def _lock(descriptor: int, partial: Path, target: Path) -> None:
         try:
             fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
             partial.lstat()  # the first may have renamed it since it was opened
-        except (BlockingIOError, FileNotFoundError):
+        except BlockingIOError, FileNotFoundError:
             raise Conflict(f"another get is fetching {target}", "wait for it, or end it") from None
 
 
@@ -251,6 +249,6 @@ def set_xattrs(target: int | Path, xattrs: Mapping[bytes, bytes]) -> bool:
     for name, value in xattrs.items():
         try:
             os.setxattr(target, name, value)
-        except (OSError, ValueError):  # exFAT has none, ext4 has room for 4 KiB, and a member may put NUL in a name
+        except OSError, ValueError:  # exFAT has none, ext4 has room for 4 KiB, and a member may put NUL in a name
             has_all = False
     return has_all

@@ -4,8 +4,6 @@ names from the database -> folders, links -> contents, several small ones at onc
 -> the names are synced
 """
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import os

@@ -3,8 +3,6 @@
 The library's own folders are left out: the home with its keys, its storage disks, its mounts.
 """
 
-from __future__ import annotations
-
 import errno
 import os
 import re

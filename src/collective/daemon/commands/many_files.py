@@ -1,12 +1,9 @@
 """What `put` and `get` share when they copy folders: portions, a total progress, and the list of what was left out."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass, field
-from typing import TypeVar
 
 from collective.catalog.tree.namespace import conflict_name
 from collective.core.errors import CollectiveError
@@ -15,12 +12,11 @@ from collective.core.sizes import MIB, format_count
 PORTION_FILES = 240  # with their folders they fit into one turn of the coordinator's writer
 PORTION_BYTES = 16 * MIB  # a large file is a portion nearly by itself: one film after the other
 RENAMED_ASIDE = "renamed, because the source has another file type under its name"
-Item = TypeVar("Item")
 Advance = Callable[[int, int], None]
 """(bytes done, bytes in all)"""
 
 
-def portions(
+def portions[Item](
     items: Iterable[Item], size_of: Callable[[Item], int], is_attached: Callable[[Item], bool] = lambda item: False
 ) -> Iterator[list[Item]]:
     """Split the items, in order, into batches of about `PORTION_FILES` items or `PORTION_BYTES`. Empty items, such as a

@@ -1,7 +1,5 @@
 """The handlers of a coordinator in a command's own process, over the locked home, while no coordinator runs."""
 
-from __future__ import annotations
-
 import contextlib
 import sys
 from collections.abc import AsyncIterator

@@ -1,7 +1,5 @@
 """Uploads the contents of several files to this home's nodes, with one ticket and one connection."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import AsyncIterator, Callable, Iterator, Mapping, Sequence

@@ -6,8 +6,6 @@ Small files go in portions: one upload ticket, one connection and one commit for
 `put_contents` uploads.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import stat

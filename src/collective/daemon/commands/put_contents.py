@@ -1,7 +1,5 @@
 """Makes the files of a `put` ready for their commit: reads their metadata, and uploads the contents that are new."""
 
-from __future__ import annotations
-
 import asyncio
 import stat
 from collections.abc import Mapping, Sequence

@@ -1,7 +1,5 @@
 """Which DataStore each file of a `put` goes into."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 from dataclasses import replace
 

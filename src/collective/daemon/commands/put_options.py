@@ -1,7 +1,5 @@
 """What a `put` is asked to do, and what it reports."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from pathlib import Path

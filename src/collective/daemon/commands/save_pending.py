@@ -1,7 +1,5 @@
 """`pending --save`: copies the files of the write queue and of the mounts' journals onto this machine."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Awaitable, Callable, Container, Iterator, Sequence
 from contextlib import ExitStack, suppress

@@ -8,8 +8,6 @@ Where the kernel does not tell of writers, a file must first have been unchanged
 The first name of a file with hard links is deleted last: the next run needs it to link the others to.
 """
 
-from __future__ import annotations
-
 import errno
 import fcntl
 import os

@@ -1,7 +1,5 @@
 """`warm`: fetches files of other homes into the disk cache of this home's mounts, where they stay."""
 
-from __future__ import annotations
-
 import io
 import os
 import stat

@@ -1,7 +1,5 @@
 """The coordinator's background loops. A round that fails is logged, and the loop goes on."""
 
-from __future__ import annotations
-
 from asyncio import Event
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import contextmanager

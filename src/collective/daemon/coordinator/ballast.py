@@ -1,7 +1,5 @@
 """Disk space reserved for starting the coordinator on a full disk: even to read, SQLite has to create a file."""
 
-from __future__ import annotations
-
 import os
 from contextlib import suppress
 from pathlib import Path

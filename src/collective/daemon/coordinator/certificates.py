@@ -7,8 +7,6 @@ past the end           no member accepts this home: it asks them as a caller wit
                        Members that ask it for the time bring both along: it may be unable to dial them.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import Callable, Iterable, Iterator, Mapping

@@ -1,7 +1,5 @@
 """Finds settings that are not in force: at the coordinator's start, and when the file is edited later."""
 
-from __future__ import annotations
-
 import shlex
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import suppress

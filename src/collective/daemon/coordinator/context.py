@@ -1,7 +1,5 @@
 """What all parts of a running coordinator share: the opened home, its trust store, its connections, its own nodes."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from dataclasses import dataclass, field

@@ -1,7 +1,5 @@
 """Checks the home's health periodically, records it, reports it to systemd, and sends alerts to the owner."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import Awaitable, Callable, Container, Mapping, Sequence

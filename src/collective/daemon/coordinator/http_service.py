@@ -1,7 +1,5 @@
 """Keeps the web server listening, and reports where, or why it does not."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field

@@ -1,7 +1,5 @@
 """How others reach this home: its addresses, the ports that its router opened, and connections through other homes."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import hashlib

@@ -1,8 +1,6 @@
 """What the coordinator keeps up to date: its nodes, wrapped keys, holding statements, its member record, the backup of
 its keys, the configured DataStores."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Awaitable, Iterable, Iterator, Sequence

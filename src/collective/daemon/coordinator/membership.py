@@ -1,7 +1,5 @@
 """The services for who belongs to the federation and to this home: invites, enrolment, recovery, removal, leaving."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Mapping
 from dataclasses import replace
@@ -142,7 +140,7 @@ class Membership:
         """Whether the member answers a ping. Raises: its refusal, which is an answer too."""
         try:
             await self._context.coordinators.call(domain, PING, control_pb2.PingRequest(), PING_SECONDS)
-        except (Unreachable, NotFound):
+        except Unreachable, NotFound:
             return False
         return True
 
@@ -171,6 +169,6 @@ class Membership:
             async with asyncio.timeout(COLLECT_SECONDS):
                 while not (await self._taker.pull(domain, [self._context.catalog.writer.root_feed_id])).complete:
                     continue
-        except (CollectiveError, TimeoutError):
+        except CollectiveError, TimeoutError:
             return False
         return True

@@ -1,7 +1,5 @@
 """Where others can reach this home: as configured, else where this machine is."""
 
-from __future__ import annotations
-
 from collective.catalog.queries.reader import Reader
 from collective.daemon.config import CoordinatorConfig
 from collective.daemon.own_addresses import own_addresses

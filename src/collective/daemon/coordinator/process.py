@@ -1,7 +1,5 @@
 """The coordinator process: opens the home, starts all services, and serves until it gets the signal to stop."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import math
@@ -257,7 +255,7 @@ async def _watch_home(home: HomeFolder, catalog: Catalog) -> None:
         catalog.database.check()
         try:
             found = home.database.stat()
-        except (FileNotFoundError, NotADirectoryError):
+        except FileNotFoundError, NotADirectoryError:
             raise Misconfigured(
                 f"{home.path} was deleted or moved while its coordinator ran",
                 "put the folder back, or a backup of it, and start the coordinator again",

@@ -1,7 +1,5 @@
 """Builds a coordinator's services on its context: gossip, snapshots, and the writing half."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass, replace
 from functools import partial

@@ -1,7 +1,5 @@
 """The coordinator's services for where chunks lie: copies at other homes, own nodes, deletion."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Iterable, Mapping, Set
 from functools import partial

@@ -1,7 +1,5 @@
 """Builds and connects the services of one coordinator. Commands use it too, when no coordinator runs."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable, Mapping
 from functools import cached_property

@@ -15,14 +15,11 @@ unsent names, no other mount gets a lease before they are sent.
 A mount that rests has given all its leases back, and renews rarely: two processes sleep.
 """
 
-from __future__ import annotations
-
 import asyncio
 import errno
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from functools import partial
-from typing import TypeVar
 
 from google.protobuf.message import Message
 
@@ -68,8 +65,6 @@ PORTION_BYTES = 4 * MIB  # of operations in one call
 MOST_BASES = 2048  # 18 bytes each in the head of a call; with more nothing is deleted until some are sent
 CLAIMED_DIRECTORIES = 16_384  # in one call: 0.7 MB
 OPERATION_BYTES = 8 * MIB  # what the data connection carries; the pages of a file of about 900 GB
-_Request = TypeVar("_Request", bound=Message)
-_Reply = TypeVar("_Reply", bound=Message)
 
 
 class CoordinatorClient:
@@ -236,9 +231,9 @@ class CoordinatorClient:
 
     # ------------------------------------------------------------ the connection
 
-    async def _ask(
-        self, method: BodyMethod[_Request, _Reply], request: _Request, timeout_seconds: float = CALL_TIMEOUT_SECONDS
-    ) -> _Reply:
+    async def _ask[Request: Message, Reply: Message](
+        self, method: BodyMethod[Request, Reply], request: Request, timeout_seconds: float = CALL_TIMEOUT_SECONDS
+    ) -> Reply:
         with self._calling():
             connection = await self._open_connection()
             with _closing_as_outage(connection):

@@ -1,8 +1,6 @@
 """Sends a journal's changes to the library: for a mount, and for the recovery process that sends what ended mounts
 left."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import sys

@@ -4,8 +4,6 @@ Changes are gathered until there are none for five seconds, a minute at most. By
 that does not answer is notified later.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

@@ -1,7 +1,5 @@
 """Starts the mount process for `mount`, and ends it for `umount`, without loading the modules that it needs."""
 
-from __future__ import annotations
-
 import errno
 import json
 import os

@@ -4,8 +4,6 @@ It is a process of its own, started by `collective mount`, and outlives its coor
 database itself, tickets are asked of the homes that hold the bytes.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

@@ -1,7 +1,5 @@
 """What `df` shows of a read-only mount: the readable DataStores' bytes, and nothing free."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 import time

@@ -7,8 +7,6 @@ The retry of a content reads and encrypts all that fitted before. So after the n
 space, until 30 times the duration of the failed attempt has passed.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 from collections.abc import Awaitable, Callable

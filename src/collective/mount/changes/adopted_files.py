@@ -4,8 +4,6 @@ The kernel knows them by inos of the old DataStore, which is hidden. They would 
 a removed file is dropped when it is closed.
 """
 
-from __future__ import annotations
-
 from collective.catalog import Reader
 from collective.catalog.commit.adopted_queue import has_unmoved_changes, replacement_of
 from collective.catalog.models import DataStore, Inline, Node, VersionReference

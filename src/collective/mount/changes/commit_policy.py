@@ -12,8 +12,6 @@ A *plan* checks the tree as this mount shows it, and refuses or returns the oper
 between the check, the journal's record and the change of the view, so the tree cannot change in between.
 """
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import os

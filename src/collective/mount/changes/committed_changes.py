@@ -5,8 +5,6 @@ coordinator has noted it in the database, or its entry has arrived. Meanwhile th
 later records may build on it: after a crash the next mount shows it and sends it again, which the owner ignores.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from collective.catalog import Reader

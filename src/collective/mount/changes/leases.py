@@ -15,18 +15,14 @@ Negative lookups are cached for a leased directory: all its names are known if t
 names that were looked up and not found. The cache ends with the lease.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable, Sequence
 from math import inf
-from typing import TypeVar
 
 from collective.core.bounded_map import BoundedMap
 from collective.core.errors import Unreachable
 from collective.mount.coordinator_interface import Committer
 
-T = TypeVar("T")
 DirectoryKey = tuple[bytes, int]  # store id, inode number within the store; of a file, for its content
 
 RETRY_SECONDS = 0.02
@@ -141,7 +137,7 @@ class Leases:
         if key in self._asking:
             self._recalled.add(key)
 
-    async def retry_unreachable(self, ask: Callable[[], Awaitable[T]], *, may_be_elsewhere: bool = False) -> T:
+    async def retry_unreachable[T](self, ask: Callable[[], Awaitable[T]], *, may_be_elsewhere: bool = False) -> T:
         """Call `ask` until it does not raise Unreachable; the caller's deadline ends that. `may_be_elsewhere`: the call
         needs another home too, so Unreachable is raised once this home's coordinator is known to be up."""
         until = self._now() + NOTICED_SECONDS

@@ -1,7 +1,5 @@
 """What programs ask for when they change the tree, and the numbers for new inodes. Times are in nanoseconds."""
 
-from __future__ import annotations
-
 import asyncio
 import stat
 from dataclasses import dataclass, replace

@@ -3,8 +3,6 @@
 The owner judges again where a change is committed. Checking here lets a program get the error while it can still react.
 """
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import math

@@ -15,8 +15,6 @@ These are there for every user, and listed nowhere: real folders come with the f
 Source: freedesktop.org Trash specification 1.0, "Trash directories".
 """
 
-from __future__ import annotations
-
 import re
 import stat
 from collections.abc import Iterator, Sequence

@@ -8,8 +8,6 @@ file or folder, a placeholder, and renames over it: that is a draft too. Drafts 
 renames first: a note that follows at once is stored beside that file.
 """
 
-from __future__ import annotations
-
 import errno
 import re
 import stat
@@ -211,7 +209,7 @@ class TrashPlaces:
         stored = await self._changes.make(folder, draft[1], NewInode(node.mode, node.uid, node.gid))
         try:
             await self._files.fill(stored, content or if_empty)
-        except (OSError, CollectiveError):
+        except OSError, CollectiveError:
             await self._changes.remove(folder, draft[1], of_directory=False)
             raise
         self.discard_draft(draft)

@@ -4,8 +4,6 @@ Each method has a plan that checks, refuses as Linux does, and makes the operati
 was lost or the journal was full; its last result counts.
 """
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import stat

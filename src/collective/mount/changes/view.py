@@ -8,8 +8,6 @@
 The layers answer in this order, and each forgets what the one below it shows by itself.
 """
 
-from __future__ import annotations
-
 import errno
 import stat
 from collections.abc import Callable, Mapping, Sequence
@@ -162,7 +160,7 @@ class TreeView:
         file = arrived.file
         try:
             time_ns = max(arrived.frozen.time_ns, self.overlay.get(file.ino).ctime_ns)
-        except (NotFound, Refused):
+        except NotFound, Refused:
             return  # removed, and the removal is under way
         operation = feed_pb2.TreeOperation(time_nanoseconds=time_ns)
         operation.set_content.inode = file.ino & NUMBER_MASK

@@ -5,8 +5,6 @@ same in every listing, whatever else is made or removed, and after a restart. NF
 directory anew for each page.
 """
 
-from __future__ import annotations
-
 from array import array
 from bisect import bisect_right
 from collections.abc import Iterable, Sequence

@@ -3,8 +3,6 @@
 Source: `fuse_direntplus` in the kernel's include/uapi/linux/fuse.h; fuse_direntplus_link in fs/fuse/readdir.c.
 """
 
-from __future__ import annotations
-
 import struct
 from bisect import bisect_right
 from collections.abc import Iterable

@@ -11,8 +11,6 @@ A lease that cannot be had (the coordinator is away, its holder cannot send what
 does not fit then is kept under a conflict name, as between homes.
 """
 
-from __future__ import annotations
-
 import asyncio
 import errno
 from collections.abc import AsyncIterator, Callable

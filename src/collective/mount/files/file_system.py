@@ -4,8 +4,6 @@ Independent of FUSE's library: raises the kinds of core.errors and OSError. A re
 refuses every change with EROFS. What the kernel has cached is noted in `kernel_cache`, so that it can be invalidated.
 """
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import os

@@ -6,8 +6,6 @@ afterwards; in between, another program reads the padding as data.
 Source: fuse_change_attributes in the kernel's fs/fuse/inode.c.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass

@@ -1,11 +1,8 @@
 """Open files and directories: the numbers that the kernel has, and the objects that they stand for."""
 
-from __future__ import annotations
-
 import errno
 from collections.abc import Hashable
 from dataclasses import dataclass, field
-from typing import TypeVar
 
 from collective.catalog.models import NO_CONTENT, Inline, Node
 from collective.core.bounded_map import BoundedMap
@@ -18,8 +15,6 @@ REMEMBERED_INODES = 16_384
 SIZES_UNDER_WAY = 4  # of one file, that the kernel was sent and may not have taken
 
 CHANGED_HERE = -1
-
-Handle = TypeVar("Handle")
 
 
 @dataclass(eq=False, slots=True)
@@ -81,7 +76,7 @@ class FileHandle:
     thread: int = 0
 
 
-class HandleTable(dict[int, Handle]):
+class HandleTable[Handle](dict[int, Handle]):
     """Handles by their numbers, which are never 0 and not reused. An unknown number raises OSError (EBADF)."""
 
     _last = 0

@@ -5,8 +5,6 @@ can be stale. This class remembers exactly those, and after a change compares ea
 is an argument, and `stale` returns what to invalidate.
 """
 
-from __future__ import annotations
-
 import stat
 from bisect import bisect_right
 from collections import OrderedDict

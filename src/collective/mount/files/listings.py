@@ -5,8 +5,6 @@ While the kernel still has the attributes, such a listing gets the names alone, 
 this mount makes and removes. Any other change of the library has the directory read again, unless it is leased.
 """
 
-from __future__ import annotations
-
 from array import array
 from bisect import bisect_left, bisect_right
 from collections.abc import Callable, Sequence
@@ -14,7 +12,7 @@ from dataclasses import dataclass, field
 from functools import partial
 from operator import itemgetter
 from sys import maxsize
-from typing import Any, TypeVar
+from typing import Any
 
 from collective.catalog.models import Node, folder_entries
 from collective.core.bounded_map import BoundedMap
@@ -39,7 +37,6 @@ MOST_CHANGED_NAMES = 200_000  # that one listing remembers, 20 MB; it shows furt
 MOST_CACHED_LISTINGS = 16  # together they hold at most WITH_ATTRIBUTES entries
 MOST_SPLICES = 8  # edits of an encoded listing between two reads, up to 7 ms each; a further one drops the encoding
 REUSE_SHARE = 0.5  # of the kernel's timeout: the rest is for a program that asks for attributes after it has listed
-AnyNode = TypeVar("AnyNode", bound=ListedNode)
 
 
 @dataclass(slots=True)
@@ -230,7 +227,7 @@ class Listings:
         parent = self._view.get(own if own == self._root_ino else self._view.parent(own))
         return ((1, b".", handle.node), (AFTER_DOTS, b"..", parent))[position:]
 
-    def _entries_after(
+    def _entries_after[AnyNode: ListedNode](
         self,
         handle: DirectoryHandle,
         after: bytes,

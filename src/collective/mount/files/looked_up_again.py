@@ -7,8 +7,6 @@ what the first found. So what a thread looks up after ESTALE is kept until that 
 the present file. Source: path-lookup.rst, LOOKUP_REVAL.
 """
 
-from __future__ import annotations
-
 import asyncio
 import stat
 from collections.abc import Mapping

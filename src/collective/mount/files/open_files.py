@@ -15,8 +15,6 @@ after its flush (a save by rename): the content must be queued before the new na
 so a file that is flushed and not yet released is queued as it is before the next change (`WriteBack.closing`).
 """
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import os
@@ -550,7 +548,7 @@ class OpenFiles:
                         if await self._holds(node.ino, at, zeros):
                             continue
                     probe_from = at - at % MAX_CHUNK_SIZE_BYTES + MAX_CHUNK_SIZE_BYTES
-                except (CollectiveError, TimeoutError):  # its holders are away or slow
+                except CollectiveError, TimeoutError:  # its holders are away or slow
                     probe_from = end
             await written.write(await self._leased(node), at, zeros)
 

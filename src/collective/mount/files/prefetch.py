@@ -20,8 +20,6 @@ film plays. A copy from the film's home gets none: they come over the coordinato
 line as soon as it is never idle.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_right
 from collections import deque
 from collections.abc import Callable

@@ -9,8 +9,6 @@ All stay in the journal and are retried until they are discarded. Nothing is hid
 file open for writing: its next write would leave zeros in place of the earlier ones.
 """
 
-from __future__ import annotations
-
 import zlib
 
 from collective.catalog import VersionReference

@@ -1,7 +1,5 @@
 """Lists files in the orders in which programs open them: within one folder, or depth-first through a tree."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from itertools import chain, repeat
 from typing import NamedTuple
@@ -90,7 +88,7 @@ def in_tree(names: Names, order: Order, path: list[Entry], lists_quickly: Callab
     while listings:
         try:
             entry = next(listings[-1])
-        except (StopIteration, CollectiveError):
+        except StopIteration, CollectiveError:
             listings.pop()
             continue
         if entry is not None and entry.node.is_directory:

@@ -4,8 +4,6 @@ A page counts as bad only if the disk works otherwise: half of the segment can b
 fails again after a pause. A loose cable must not cost unsent changes.
 """
 
-from __future__ import annotations
-
 import errno
 import os
 import time

@@ -9,8 +9,6 @@ Journals without a mount are sent by a *recovery process*. It marks the lock fil
 empties the file: the end of a process loses nothing, and a signal would not reach it in another container.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import errno

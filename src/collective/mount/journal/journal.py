@@ -14,15 +14,12 @@ lost in a crash, its changes are sent again, without effect. Segments are delete
 few live records that prevent this to the newest segment (`live_records`).
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Buffer, Callable, Iterable, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import suppress
 from functools import cached_property
 from pathlib import Path
-from typing import TypeVar
 
 from collective.core.errors import CollectiveError, Full
 from collective.core.full_seconds import IdleBackoff
@@ -50,7 +47,6 @@ THREADS = 4
 MOST_RECORDS = 500_000  # however small a write is, it takes 420 bytes of memory, and twice that in recovery
 HELD_RECORDS = 512
 HELD_PAYLOAD_BYTES = 64 * KIB
-T = TypeVar("T")
 
 
 class Journal:
@@ -443,7 +439,7 @@ class Journal:
             self.space.allocate_ballast(len(self._live))
         return segment
 
-    async def _in_thread(self, segments: set[Segment], function: Callable[[], T]) -> T:
+    async def _in_thread[T](self, segments: set[Segment], function: Callable[[], T]) -> T:
         """Run the function in a thread; the segments stay open until it ends, even when the caller gave up."""
         loop, pinned = asyncio.get_running_loop(), set(segments)
         for segment in pinned:

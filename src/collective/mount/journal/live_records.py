@@ -8,8 +8,6 @@ is copied into its write record. At most a quarter of the size limit is moved fo
 journal writes each byte twice at most, on average.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable, Mapping, Sequence, Set
 from dataclasses import dataclass
 from typing import NamedTuple

@@ -7,8 +7,6 @@ A *blob* is space for data that a thread fills while smaller records go on behin
 comes only when it is filled, and carries the data's own checksum.
 """
 
-from __future__ import annotations
-
 import struct
 from collections.abc import Buffer, Sequence
 from enum import IntEnum

@@ -6,8 +6,6 @@ are kept for the user. Damaged data of a write costs only its file. Other damage
 records may depend on the one that is lost. Bad sectors read as zeros (`bad_sectors`).
 """
 
-from __future__ import annotations
-
 import errno
 import os
 import shutil

@@ -6,8 +6,6 @@ A segment is appended to by one process and never again once it is full or its p
 page cache when an append returns, so they survive the death of the process; a sync makes them survive the machine's.
 """
 
-from __future__ import annotations
-
 import os
 import struct
 from collections.abc import Buffer, Iterator, Sequence

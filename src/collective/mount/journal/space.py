@@ -1,7 +1,5 @@
 """The size limit of a journal: what the settings allow, and what the disk can spare."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Callable
 from contextlib import suppress

@@ -11,8 +11,6 @@ which finds a marker file beside the segments. The marker need not survive a reb
 either.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import os

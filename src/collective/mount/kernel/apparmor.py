@@ -3,8 +3,6 @@
 Source: apparmor's profile `fusermount3`, which also reads `local/fusermount3`.
 """
 
-from __future__ import annotations
-
 import re
 import shlex
 from pathlib import Path

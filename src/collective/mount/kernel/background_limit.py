@@ -6,8 +6,6 @@ kernel grants one request for each 3 MiB of the machine's memory at most.
 Source: process_init_limits in the kernel's fs/fuse/inode.c; `fuse_conn_info` in libfuse's fuse_common.h.
 """
 
-from __future__ import annotations
-
 import ctypes
 from collections.abc import Callable
 

@@ -1,7 +1,5 @@
 """Makes the kernel drop what it has cached and what a change has made stale."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Callable, Iterable
 from concurrent.futures import ThreadPoolExecutor

@@ -1,7 +1,5 @@
 """Cancels the kernel's requests that take too long."""
 
-from __future__ import annotations
-
 import asyncio
 from time import monotonic
 from typing import Any

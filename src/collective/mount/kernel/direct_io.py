@@ -17,8 +17,6 @@ that such a write changes; there all writes go through the cache.
 Source: fuse_direct_write_iter, fuse_direct_io and fuse_write_flags in the kernel's fs/fuse/file.c.
 """
 
-from __future__ import annotations
-
 import ctypes
 import os
 import re

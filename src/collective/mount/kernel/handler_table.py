@@ -7,8 +7,6 @@ here: the handlers are replaced, and libfuse goes on with the table. Where that 
 Source: fuse_lowlevel.h of libfuse 3.2 to 3.18 (`fuse_lowlevel_ops`, to which members are added at the end alone).
 """
 
-from __future__ import annotations
-
 import ctypes
 import os
 import sys

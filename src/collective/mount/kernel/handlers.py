@@ -9,8 +9,6 @@ fcntl: no handler, so it keeps them itself), the umask of the caller, `.` and `.
 off: a write is journalled before the program that wrote goes on.
 """
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import os
@@ -19,7 +17,7 @@ from collections.abc import Callable, Coroutine, Sequence
 from contextlib import suppress
 from functools import cache, partial, wraps
 from math import inf
-from typing import Any, Concatenate, ParamSpec, TypeVar
+from typing import Any, Concatenate
 
 import pyfuse3
 
@@ -44,14 +42,11 @@ LOG_AGAIN_SECONDS = 60.0
 MOST_LOGGED = 1000  # reasons that are remembered
 READ_BLOCK_BYTES = 1 << 20  # st_blksize: what `cp` and `cat` read at a time
 
-P = ParamSpec("P")
-T = TypeVar("T")
+
+type Handler[**P, T] = Callable[Concatenate[Operations, P], Coroutine[Any, Any, T]]
 
 
-Handler = Callable[Concatenate["Operations", P], Coroutine[Any, Any, T]]
-
-
-def _at_once(handler: Callable[Concatenate[Operations, P], T]) -> Handler[P, T]:
+def _at_once[**P, T](handler: Callable[Concatenate[Operations, P], T]) -> Handler[P, T]:
     """For a handler that never waits: whatever it raises becomes an errno."""
 
     @wraps(handler)
@@ -64,7 +59,7 @@ def _at_once(handler: Callable[Concatenate[Operations, P], T]) -> Handler[P, T]:
     return answer
 
 
-def _in_time(handler: Handler[P, T]) -> Handler[P, T]:
+def _in_time[**P, T](handler: Handler[P, T]) -> Handler[P, T]:
     """For a handler that may wait: as `_at_once`, and too late is EIO."""
     reads = handler.__name__ == "read"
 

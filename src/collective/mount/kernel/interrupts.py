@@ -10,8 +10,6 @@ opener exits during the wait. If another program needs those pages, the kernel a
 Source: fuse_direct_IO and fuse_read_folio in the kernel's fs/fuse/file.c.
 """
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import os
@@ -21,11 +19,9 @@ from functools import cached_property
 from mmap import PAGESIZE
 from pathlib import Path
 from signal import SIGINT, SIGKILL, SIGTERM
-from typing import TypeVar
 
 from collective.mount.kernel.deadlines import Worker
 
-T = TypeVar("T")
 Opener = tuple[int, bool]  # the thread that opened a file, and whether with O_DIRECT
 POLL_SECONDS = 0.5
 KILLED = 1 << (SIGKILL - 1)  # the kernel marks every thread so when any signal ends a process
@@ -45,7 +41,7 @@ class Interrupts:
     def _loop(self) -> asyncio.AbstractEventLoop:
         return asyncio.get_running_loop()
 
-    async def watch(self, handle: int, size_bytes: int, read: Awaitable[T]) -> T:
+    async def watch[T](self, handle: int, size_bytes: int, read: Awaitable[T]) -> T:
         """What `read` returns. Raises: OSError (EINTR)."""
         worker = asyncio.current_task(self._loop)
         assert worker is not None

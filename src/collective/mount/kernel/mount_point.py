@@ -8,8 +8,6 @@ The kernel's read-ahead is raised here too, once the mount is there. By default 
 however much the file system could give; only root may raise that, in the settings of the mount's backing device.
 """
 
-from __future__ import annotations
-
 import errno
 import os
 import pwd
@@ -84,7 +82,7 @@ class Mountpoint:
             self._descriptor = os.open(self.directory, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
         except PermissionError:
             raise self._not_yours() from None
-        except (NotADirectoryError, FileExistsError):
+        except NotADirectoryError, FileExistsError:
             raise Misconfigured(f"{self.directory} is not a directory", "mount at a directory") from None
         except OSError as error:
             raise Misconfigured(f"{self.directory}: {error.strerror}", "mount at a directory of your own") from None

@@ -1,7 +1,5 @@
 """Answers the kernel's requests for a directory's entries without attributes, which pyfuse3 3.5 cannot send."""
 
-from __future__ import annotations
-
 import ctypes
 from collections.abc import Callable
 

@@ -6,8 +6,6 @@ request's way to it. Linux before 5.16 and libfuse before 3.11 ignore it.
 Source: fuse_flush in the kernel's fs/fuse/file.c; `fuse_file_info` in libfuse's fuse_common.h.
 """
 
-from __future__ import annotations
-
 import ctypes
 import os
 import sys

@@ -1,7 +1,5 @@
 """Answers the kernel's requests to reserve space for a file (fallocate), for which pyfuse3 3.5 has no handler."""
 
-from __future__ import annotations
-
 import ctypes
 import errno
 from collections.abc import Awaitable, Callable

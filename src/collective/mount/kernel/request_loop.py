@@ -14,8 +14,6 @@ A trip through the event loop costs as much as a small request, and a program se
 answer. So a worker polls busily for that long, while nothing else is to be done, and backs off where that is in vain.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import select

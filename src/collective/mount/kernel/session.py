@@ -11,8 +11,6 @@ session per process.
     gone        unmounted, device closed              run_mount returns
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import errno

@@ -1,7 +1,5 @@
 """Loads pyfuse3 without trio, which it imports and does not use with asyncio: 4 MB, and a fifth of a mount's start."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Iterator
 from contextlib import contextmanager

@@ -12,8 +12,6 @@ Media servers take a file for a version of a film when its name is the folder's,
 episode they would list a second one.
 """
 
-from __future__ import annotations
-
 import re
 import stat
 import unicodedata

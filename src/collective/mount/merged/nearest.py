@@ -8,8 +8,6 @@ The kernel keeps a file open while its read-ahead waits, even after the player h
 home is chosen again for an open file too, and further opens get another inode.
 """
 
-from __future__ import annotations
-
 import asyncio
 import errno
 from collections.abc import Awaitable, Callable

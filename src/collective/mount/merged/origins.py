@@ -1,7 +1,5 @@
 """Which DataStores, or folders in them, a merged mount shows, and where."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from contextlib import suppress
 from math import inf

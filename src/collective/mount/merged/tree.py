@@ -12,8 +12,6 @@ A home that is away hides nothing. Where the newer key of a DataStore has not co
 that this home may not read is left out.
 """
 
-from __future__ import annotations
-
 import asyncio
 import builtins
 import stat
@@ -27,7 +25,7 @@ from dataclasses import dataclass
 from functools import partial
 from itertools import repeat
 from types import MappingProxyType
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 from blake3 import blake3
 
@@ -55,9 +53,6 @@ MOST_DATES = 100_000  # of folders: 25 MB
 MOST_NOT_FOUND = 10_000  # stale handles of NFS clients: 1 MB
 _new_tuple = tuple.__new__
 NOTHING_KNOWN: Mapping[int, Node] = MappingProxyType({})
-
-
-T = TypeVar("T")
 
 
 class _Listed(NamedTuple):
@@ -498,7 +493,7 @@ class MergedTree:
         keys, numbers = folder.keys[start : start + count], folder.numbers[start : start + count]
         entries = [folder.entries[key] for key in keys]
         if not (self._open.keys().isdisjoint(numbers) and self._last_opened.keys().isdisjoint(numbers)):
-            numbers = [*map(self._free_number, numbers, entries)]
+            numbers = [*map(self._free_number, numbers, entries, strict=True)]
         self._places.update(zip(numbers, zip(repeat(folder.plan.ino), keys), strict=False))
         return numbers, entries
 
@@ -590,7 +585,7 @@ def _number(parent: int, key: bytes) -> int:
     return max(int.from_bytes(digest, "big") >> (64 - INO_BITS), ROOT_INO + 1)
 
 
-def _with_pauses(names: Sequence[T]) -> Iterator[T]:
+def _with_pauses[T](names: Sequence[T]) -> Iterator[T]:
     """Release the GIL now and then. Busy threads take turns of 5 ms, and a film's next block would wait for many."""
     for start in range(0, len(names), NAMES_PER_TURN):
         if start:

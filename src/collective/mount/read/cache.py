@@ -12,8 +12,6 @@ that uses a slot across an `await` pins it; a pinned slot is never reused.
 Pure: no event loop, no clock; `now` is an argument.
 """
 
-from __future__ import annotations
-
 import mmap
 from collections import OrderedDict
 from collections.abc import Container, Hashable

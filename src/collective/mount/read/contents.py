@@ -8,8 +8,6 @@ of 8 MiB in a slot would let sixteen films fill 128 MiB. Blocks begin where runs
 fill the same ones.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Hashable
 from dataclasses import dataclass, field

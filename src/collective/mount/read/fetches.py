@@ -12,8 +12,6 @@ A slow fetch counts only against readers of its own home, so a silent home takes
     an error, ahead       absent             nothing: a reader who needs them demands them anew
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import defaultdict
 from collections.abc import AsyncIterator, Awaitable, Callable

@@ -8,8 +8,6 @@ Copies are recognised by the program's name. Their reads do not give them away: 
 also reads without a pause.
 """
 
-from __future__ import annotations
-
 import asyncio
 from dataclasses import dataclass, field
 

@@ -18,8 +18,6 @@ Fetches ahead end at edges of 2 MiB runs, so that demand and read-ahead meet at 
 a run is fetched in one span of segments.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from operator import attrgetter
 

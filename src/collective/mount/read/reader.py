@@ -6,8 +6,6 @@ its whole chunk), and starts read-ahead. When no home that has the bytes can be 
 returned by `read` is valid until the caller's next `await`; a slot is pinned for as long as a read waits on it.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable
 from contextlib import suppress

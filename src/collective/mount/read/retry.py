@@ -8,11 +8,8 @@ of other files. The others get the error at once; where that was read-ahead, the
 to the place.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable
-from typing import TypeVar
 
 from collective.core.backoff import Backoff
 from collective.core.errors import Unreachable
@@ -21,7 +18,6 @@ from collective.core.tasks import is_set_within
 from collective.mount.read.contents import Content
 from collective.mount.read.read_ahead import Stream
 
-T = TypeVar("T")
 FIRST_PAUSE_SECONDS = 0.1
 LAST_PAUSE_SECONDS = 1.0
 MOST_WAITING = 8  # of the twelve requests of read-ahead that the kernel has under way by default
@@ -40,7 +36,7 @@ class Retries:
         self._waiting = 0
         self._shut = shut
 
-    async def read(
+    async def read[T](
         self,
         content: Content,
         stream: Stream,
@@ -69,7 +65,7 @@ class Retries:
         content.failed_at = float("-inf")
         return result
 
-    async def _again(
+    async def _again[T](
         self,
         content: Content,
         attempt: Callable[[], Awaitable[T]],

@@ -8,8 +8,6 @@ or else gets only what it asks for. Such a share is not freed sooner, since an N
 Pure: `now` is an argument.
 """
 
-from __future__ import annotations
-
 from collective.mount.read.read_ahead import RUN_BYTES, Stream
 
 ACTIVE_SECONDS = 5.0  # a player that keeps its own buffer full reads more often

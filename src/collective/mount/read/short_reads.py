@@ -4,8 +4,6 @@ They bypass the slot cache, where each would occupy a whole run, and use small b
 are kept, since programs that probe a file read the same place again.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import OrderedDict
 from collections.abc import Hashable

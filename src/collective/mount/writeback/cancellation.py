@@ -10,8 +10,6 @@ owner or a mount may end anywhere, and others find a whole file. Of two saves by
 Both lead to the same tree. Operations keep their ids and their places, and touch no further names.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from typing import NamedTuple
 

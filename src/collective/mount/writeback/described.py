@@ -1,7 +1,5 @@
 """A change that is not in the library, in people's words; for the commands that list them, which load no catalogue."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 

@@ -9,8 +9,6 @@ with `growing` (the file is still being written) it leaves out the chunk that th
 encrypted twice.
 """
 
-from __future__ import annotations
-
 import math
 from collections import OrderedDict
 from collections.abc import Callable, Iterator, Mapping, Sequence

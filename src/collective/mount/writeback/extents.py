@@ -1,7 +1,5 @@
 """Where each part of a changed file is: in the journal, in the content below, or nowhere (zeros). Pure."""
 
-from __future__ import annotations
-
 from bisect import bisect_right
 from collections.abc import Callable, Iterable, Iterator
 from operator import attrgetter

@@ -11,8 +11,6 @@ retried. A change to a damaged file may never succeed, so it keeps no place in t
 the file would wait behind it, and with the rename the folder's lease.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 from collections import defaultdict

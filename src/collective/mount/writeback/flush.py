@@ -1,7 +1,5 @@
 """One content of one file that is being sent to the coordinator, and its progress."""
 
-from __future__ import annotations
-
 import asyncio
 from dataclasses import dataclass
 

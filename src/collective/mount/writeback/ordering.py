@@ -16,8 +16,6 @@ Setting a directory's times follows the earlier changes of its names, which woul
 removals overtake it: behind a rename that waits for space, they could not free that space.
 """
 
-from __future__ import annotations
-
 import heapq
 import math
 from collections import OrderedDict

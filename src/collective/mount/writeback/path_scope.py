@@ -1,7 +1,5 @@
 """Decides which unsent changes concern the paths of a command."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 
 from collective.catalog import Node, Reader, located

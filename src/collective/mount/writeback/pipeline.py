@@ -11,8 +11,6 @@ operation with the same id, other contents from their extents.
     change ---------------------------------------------> batch -> answered -> settled
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 from collections.abc import Awaitable, Callable, Iterator, Sequence

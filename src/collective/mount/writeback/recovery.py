@@ -1,7 +1,5 @@
 """After a crash: puts what the journal holds back into the queues, in its original order."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from functools import partial
 from operator import attrgetter, itemgetter

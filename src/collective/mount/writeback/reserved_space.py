@@ -5,8 +5,6 @@ Since a chunk may be stored several times while it is being filled, the reservat
 whenever the library has the whole file. Reservations are not journalled: they last as long as the mount.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from collective.core.layout import INLINE_LIMIT_BYTES, encrypted_size

@@ -4,8 +4,6 @@ Uploads that failed for the same cause wait in one queue, and one of them is ret
 does not meet that cause again, several more follow, so the queue drains quickly once the outage is over.
 """
 
-from __future__ import annotations
-
 import asyncio
 import re
 from collections import OrderedDict

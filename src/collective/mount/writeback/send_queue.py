@@ -22,8 +22,6 @@ visible in this mount, until the next mount tries it again. A content that is re
 that answers keeps its place instead, and is uploaded again. After its first refusal it holds later changes as before.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence

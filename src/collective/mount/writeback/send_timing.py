@@ -20,8 +20,6 @@ left the file; until it is complete, half of that is kept for the end. From MANY
 only as much as one file.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable
 from dataclasses import dataclass

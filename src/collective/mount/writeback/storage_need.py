@@ -6,8 +6,6 @@ checked against the free space that the coordinator reported last, less what wai
 received since. A chunk that they have already, or one of zeros, counts as new until it is sent.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import deque
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """Describes changes of a mount that are not in the library yet, for `pending`, `status` and `umount`."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Mapping
 from contextlib import suppress
 from typing import NamedTuple

@@ -7,8 +7,6 @@ programs write much                            8 MiB of a large content are read
 none did for 50 ms, or half the journal is full  without a limit
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 import time

@@ -7,8 +7,6 @@ connection whose two ends are known, and is valid once and for some seconds. It 
 TLS inside does.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import secrets

@@ -14,8 +14,6 @@ Both ends verify the other's certificate again whenever the trust store changes,
 Frames are not interleaved: a small call waits behind a large body, 67 ms for 8 MiB at 1 Gbit/s.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Buffer, Callable, Mapping, Sequence
 from dataclasses import dataclass

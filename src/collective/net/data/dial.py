@@ -1,7 +1,5 @@
 """Opens data connections over one of a component's paths, and records the result in the table of paths."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 import socket

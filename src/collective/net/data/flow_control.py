@@ -4,8 +4,6 @@ The calling side waits here before it sends; the answering side counts the same 
 limit. A slot is free again when the answer has arrived, not when the caller gives up, so both ends count alike.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import deque
 

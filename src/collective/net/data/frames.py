@@ -12,8 +12,6 @@ goes to, and the next bytes are read straight into that memory. A receiver that 
 destination, and the rest is discarded. At most one TLS record of a body (16 KiB) is copied.
 """
 
-from __future__ import annotations
-
 import struct
 from dataclasses import dataclass
 from enum import IntEnum

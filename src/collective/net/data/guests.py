@@ -7,8 +7,6 @@ The client is unknown, so questions are small, connections short, and each addre
 decides what may be asked. Members' connections have limits of their own.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import ssl
@@ -17,7 +15,6 @@ from collections import Counter
 from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass
 from functools import partial
-from typing import TypeVar
 
 from collective.core.clock import Clock
 from collective.core.errors import CollectiveError, Corrupt, Refused, Unreachable
@@ -41,8 +38,6 @@ MAX_CONNECTIONS_PER_ADDRESS = 8
 QUESTIONS_PER_MINUTE = 30  # of one address
 MAX_COUNTED_ADDRESSES = 4096
 LENGTH = struct.Struct(">I")
-
-Answer = TypeVar("Answer")
 
 
 class GuestService:
@@ -129,7 +124,7 @@ async def ask_as_guest(host: str, port: int, question: bytes) -> tuple[bytes, Ch
     return await connection.ask(question), connection.chain
 
 
-async def ask_first_as_guest(
+async def ask_first_as_guest[Answer](
     places: Sequence[tuple[str, int]],
     question: bytes,
     read: Callable[[bytes], Answer],

@@ -1,7 +1,5 @@
 """Limits for the peer of a data connection: what it may use, and how long it may be silent."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from collective.core.sizes import MIB

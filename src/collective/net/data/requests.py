@@ -11,8 +11,6 @@ A *short call* has no task, timer or memory of its own: its answer, of SHORT_ANS
 in which it arrives, and its owner handles the timeout.
 """
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import math

@@ -7,8 +7,6 @@ Handlers run as tasks this half owns; they are cancelled when the connection end
 without a task, by one write: in the step in which the request arrives, or when a thread has asked the disk.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 import mmap

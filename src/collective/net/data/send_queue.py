@@ -5,8 +5,6 @@ memory of a body belongs to the sender until `sent` is called. A sender that can
 frame that has not begun is taken back, and of one that has begun the rest is copied, because it must be completed.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Buffer, Callable, Sequence
 

@@ -4,8 +4,6 @@ A caller's certificate is judged after the handshake, and connections are counte
 bounds of `net/acceptor`.
 """
 
-from __future__ import annotations
-
 import asyncio
 import socket
 import ssl

@@ -14,8 +14,6 @@ buffer: calls that are repeated there, and new connections, would keep it full.
 A connection that carries others' bytes has no pings. `shut_down_when_lost` judges it by TCP's acknowledgements alone.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import math
@@ -96,7 +94,7 @@ def report_of(connection: Any) -> TcpReport:
         )
         has_window = any(tcp_info[_SEND_WINDOW : _SEND_WINDOW + 4])
         taken, received = (struct.unpack_from("=Q", tcp_info, at)[0] for at in (_ACKNOWLEDGED, _RECEIVED))
-    except (OSError, ValueError, AttributeError, struct.error):  # uvloop's socket of a closed connection: ValueError
+    except OSError, ValueError, AttributeError, struct.error:  # uvloop's socket of a closed connection: ValueError
         return NOTHING_KNOWN
     return TcpReport(
         under_way=bool(unacked or not_sent),

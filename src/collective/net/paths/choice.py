@@ -8,8 +8,6 @@ The order decides, not the latency: a home's own network before the internet, th
 third home. A path in back-off is still dialled, after the others.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Container, Iterable
 from dataclasses import dataclass

@@ -8,8 +8,6 @@ gRPC takes no ready connection, and cannot set a packet size. For an indirect pl
 proxy: a port on this machine's loopback, which opens a connection for each one that it accepts.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import socket

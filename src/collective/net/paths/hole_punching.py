@@ -6,8 +6,6 @@ The first packet that leaves a home makes its router expect the answer, and the 
 one. It works where routers keep the port of a connection, as most do.
 """
 
-from __future__ import annotations
-
 import asyncio
 import random
 import socket

@@ -4,8 +4,6 @@ Places are passed as text (HOST:PORT, or KIND/WORDS as in `connector`). The kind
 and host, else from its address.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from random import Random

@@ -1,13 +1,10 @@
 """Asking the router for a port by PCP, or by NAT-PMP where it knows only that."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import socket
 from collections.abc import Callable, Mapping
 from dataclasses import replace
-from typing import TypeVar
 
 from collective.core.errors import CollectiveError, Corrupt, Refused, Unreachable
 from collective.net.port_mapping.gateways import Gateway
@@ -27,8 +24,6 @@ from collective.net.port_mapping.packets import (
 WAITS_SECONDS = (0.25, 0.5, 1.0)  # for the answer to each repetition. Source: RFC 6886
 MAX_ANSWERS = 64  # looked at for one question; they may come from any device that can forge the router's address
 MAX_ANSWER_BYTES = 2048  # more than a packet on the local network has
-
-Answer = TypeVar("Answer")
 
 
 async def open_ports(
@@ -55,19 +50,19 @@ async def open_port(
     asked = pcp_request(gateway.own_address, internal_port, external_port, lifetime_seconds, nonce)
     try:
         return await _ask(gateway, asked, lambda answer: pcp_opened(answer, internal_port, nonce))
-    except (UnsupportedVersion, Unreachable):  # some routers of NAT-PMP ignore other versions
+    except UnsupportedVersion, Unreachable:  # some routers of NAT-PMP ignore other versions
         if ":" in gateway.own_address:
             raise
     asked = natpmp_request(internal_port, external_port, lifetime_seconds)
     opened = await _ask(gateway, asked, lambda answer: natpmp_opened(answer, internal_port))
     try:
         address = await _ask(gateway, NATPMP_ADDRESS_REQUEST, natpmp_address)
-    except (Refused, Unreachable, Corrupt):
+    except Refused, Unreachable, Corrupt:
         address = ""  # the port is open all the same
     return replace(opened, external_address=address)
 
 
-async def _ask(gateway: Gateway, question: bytes, parse: Callable[[bytes], Answer | None]) -> Answer:
+async def _ask[Answer](gateway: Gateway, question: bytes, parse: Callable[[bytes], Answer | None]) -> Answer:
     """Send until the answer comes. The socket takes packets from the router alone.
 
     They leave from the address that the question names: a router refuses others. Source: RFC 6887, 8.2

@@ -1,7 +1,5 @@
 """Finds this machine's router: the next hop of its default route, from Linux's /proc/net."""
 
-from __future__ import annotations
-
 import ipaddress
 import struct
 from dataclasses import dataclass

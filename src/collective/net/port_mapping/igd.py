@@ -3,8 +3,6 @@
 Sources: UPnP Device Architecture 1.1 (descriptions, SOAP), UPnP Forum WANIPConnection:2.
 """
 
-from __future__ import annotations
-
 import http.client
 from collections.abc import Iterator
 from dataclasses import dataclass

@@ -3,8 +3,6 @@
 A PCP request also opens the firewall for an IPv6 address, where nothing is translated.
 """
 
-from __future__ import annotations
-
 import ipaddress
 import struct
 from dataclasses import dataclass

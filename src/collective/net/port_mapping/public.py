@@ -1,7 +1,5 @@
 """The addresses at which a home is seen from outside: as other members see it, and as its router reports it."""
 
-from __future__ import annotations
-
 import ipaddress
 from collections import Counter
 from collections.abc import Mapping

@@ -9,8 +9,6 @@ keys and with little memory: what a router answers has no other limit. Only answ
 those of other devices that claim to be one.
 """
 
-from __future__ import annotations
-
 import json
 import random
 import re
@@ -158,7 +156,7 @@ def _mapping_of(service: WanService, external: int) -> tuple[str, int] | None:
     try:
         found = service.call("GetSpecificPortMappingEntry", **_port(external))
         return found["NewInternalClient"], int(found["NewInternalPort"])
-    except (IgdError, LookupError, ValueError):
+    except IgdError, LookupError, ValueError:
         return None
 
 

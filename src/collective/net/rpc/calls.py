@@ -1,10 +1,7 @@
 """One gRPC call, with its errors mapped to this project's kinds; and the channel to one's own coordinator."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncGenerator
-from typing import TypeVar
 
 import grpc
 from google.protobuf.message import Message
@@ -16,7 +13,6 @@ from collective.net.decoding import decoded
 from collective.net.host_names import UNKNOWN_NAME
 from collective.net.rpc.quiet_threads import check_threads
 
-Reply = TypeVar("Reply", bound=Message)
 # A CompleteCopy of a 4 TB film carries 1,000 pages of each kind, 35 MB; what is larger is cut by its writer.
 MESSAGE_LIMIT_BYTES = 64 * MIB
 ERROR_KEY = "collective-error-bin"
@@ -80,11 +76,13 @@ class LocalChannel:
         except TimeoutError:
             return False
 
-    async def unary(self, method: str, request: Message, reply_type: type[Reply], timeout_seconds: float) -> Reply:
+    async def unary[Reply: Message](
+        self, method: str, request: Message, reply_type: type[Reply], timeout_seconds: float
+    ) -> Reply:
         """One call. Raises: what the coordinator raised, Unreachable."""
         return await call_unary(self._channel, "this home's coordinator", method, request, reply_type, timeout_seconds)
 
-    def stream(self, method: str, request: Message, reply_type: type[Reply]) -> AsyncGenerator[Reply, None]:
+    def stream[Reply: Message](self, method: str, request: Message, reply_type: type[Reply]) -> AsyncGenerator[Reply]:
         """A stream of answers. Raises as `unary`."""
         return call_stream(self._channel, "this home's coordinator", method, request, reply_type)
 
@@ -103,7 +101,7 @@ async def settled(channel: grpc.aio.Channel) -> bool:
         await channel.wait_for_state_change(state)
 
 
-async def call_unary(
+async def call_unary[Reply: Message](
     channel: grpc.aio.Channel,
     who: str,
     method: str,
@@ -131,9 +129,9 @@ async def call_unary(
     raise failure
 
 
-async def call_stream(
+async def call_stream[Reply: Message](
     channel: grpc.aio.Channel, who: str, method: str, request: Message, reply_type: type[Reply]
-) -> AsyncGenerator[Reply, None]:
+) -> AsyncGenerator[Reply]:
     try:
         begin: grpc.aio.UnaryStreamMultiCallable[bytes, bytes] = channel.unary_stream(method)
         call = begin(request.SerializeToString(), metadata=_version_metadata())

@@ -5,8 +5,6 @@ to that member can certify; host names and addresses prove nothing. A channel wh
 the next call dials and judges again; so are those to a removed member, and those without a call for a minute.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import AsyncGenerator, Iterator, Sequence
@@ -22,7 +20,7 @@ from collective.core.tasks import Tasks
 from collective.identity import Credentials, TrustStore
 from collective.net.paths.connector import Connector, no_answer
 from collective.net.racing import first_to_succeed
-from collective.net.rpc.calls import OPTIONS, ConnectionFailed, NoAnswer, Reply, call_stream, call_unary, settled
+from collective.net.rpc.calls import OPTIONS, ConnectionFailed, NoAnswer, call_stream, call_unary, settled
 from collective.net.rpc.quiet_threads import quiet_threads
 from collective.net.tls import TrustWatch, handshake_error
 
@@ -62,7 +60,7 @@ class Channels:
         self._closing = Tasks()
         self._trust_watch = TrustWatch(trust, self._close_removed)
 
-    async def unary(
+    async def unary[Reply: Message](
         self,
         peer: FederatedAddress,
         place: str,
@@ -75,9 +73,9 @@ class Channels:
         with self._using(peer, place) as channel:
             return await call_unary(channel, f"{peer} at {place}", method, request, reply_type, timeout_seconds)
 
-    async def stream(
+    async def stream[Reply: Message](
         self, peer: FederatedAddress, place: str, method: str, request: Message, reply_type: type[Reply]
-    ) -> AsyncGenerator[Reply, None]:
+    ) -> AsyncGenerator[Reply]:
         """A stream of answers, until it ends. Raises as `unary`."""
         with self._using(peer, place) as channel:
             async with contextlib.aclosing(

@@ -8,8 +8,6 @@ HTTP/2 to count the memory of unanswered requests. It closes a connection that e
 untrusted peer may make small calls for a few seconds, so that it receives the reason for its refusal.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 import os

@@ -5,8 +5,6 @@
 Source: RFC 9113, sections 4 and 6.
 """
 
-from __future__ import annotations
-
 import struct
 from collections.abc import Callable
 from typing import NamedTuple

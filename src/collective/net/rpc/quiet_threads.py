@@ -9,8 +9,6 @@ gRPC's own deadlines and pauses may end later by the slack. Source: prctl(2), PR
 work_stealing_thread_pool.cc.
 """
 
-from __future__ import annotations
-
 import ctypes
 import os
 from collections.abc import Iterator

@@ -5,8 +5,6 @@ The caller is judged at every call, by the certificate that it showed to the `ga
 lost. On the home's Unix socket the caller is the user who may open it.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import os

@@ -3,8 +3,6 @@
 Of its own nodes the home knows each chunk, since it asks them; of other members what they state: that a copy is whole.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable, Set
 from dataclasses import dataclass

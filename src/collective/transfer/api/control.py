@@ -4,8 +4,6 @@ Over the Unix socket the caller is the user who may open the home; over the netw
 member. Without a running coordinator the same handlers run in the command's own process, under the home's lock.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Iterator
 from dataclasses import dataclass, field

@@ -1,7 +1,5 @@
 """gRPC methods that a coordinator also answers over data connections, where they take less work."""
 
-from __future__ import annotations
-
 import contextlib
 from collections import Counter
 from collections.abc import AsyncGenerator, Buffer, Mapping, Sequence

@@ -4,8 +4,6 @@ Names and entries leave only by `transfer/feeds/sync`, bytes only by the tickets
 catalogue first whether the caller may. Absent and forbidden are answered alike.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress

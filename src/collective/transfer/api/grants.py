@@ -1,7 +1,5 @@
 """Commands about rights: grant and revoke them, explain them, pass them on in another member's DataStore."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """What commands learn of a file or folder, in the present library or at an earlier time."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from functools import partial
 from itertools import islice

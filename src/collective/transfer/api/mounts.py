@@ -4,8 +4,6 @@ Submitted changes, inode numbers, uploads, waiting for levels and events. Reques
 large travel as the call's body.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Mapping
 
 from collective.core.errors import MissingChunks

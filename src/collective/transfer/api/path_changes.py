@@ -9,8 +9,6 @@ next plan sees the last one.
 Plans and `get` read this home's database, so the service also waits for it to catch up with the owners' feeds.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import errno

@@ -1,7 +1,5 @@
 """Answers `pin` and `unpin`."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 from collections.abc import Callable, Iterable
@@ -71,7 +69,7 @@ class PinService:
         """A pin outlasts the right to read; then only the list of pins has its path."""
         try:
             return self._node(path, owner)
-        except (NotFound, Refused):
+        except NotFound, Refused:
             for one in pins.pinned(self.catalog.writer):
                 if one.path == path.rstrip(b"/") and owner in (None, one.store.owner):
                     return one

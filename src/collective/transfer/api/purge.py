@@ -1,7 +1,5 @@
 """Handles the `Control` call that frees the space of a removed member's copies."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable, Iterator, Set
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """Handles the `Control` calls about removed files and about the library at earlier times."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from collections import defaultdict

@@ -1,7 +1,5 @@
 """Remembers since when members have not answered this process. Reads that wait for them count from then."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from collective.core.clock import Clock

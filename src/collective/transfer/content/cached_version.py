@@ -1,7 +1,5 @@
 """What the disk cache has of one version: asked before its holders, and given what they send."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from collective.chunks.read_cache import CachedRun

@@ -4,8 +4,6 @@ A disk that does not answer within 0.3 s is overtaken: the holders are asked, an
 What is to be written waits in a queue of 32 MiB, and is dropped where that is full, so no reader waits for a write.
 """
 
-from __future__ import annotations
-
 import asyncio
 import threading
 from collections.abc import Callable, Iterable

@@ -6,8 +6,6 @@ first good answer counts. When all have failed, the run is salvaged segment by s
 then the reader gets an error, with each reason. Nothing unverified is ever written to the reader's memory.
 """
 
-from __future__ import annotations
-
 import asyncio
 import mmap
 from collections import Counter
@@ -164,7 +162,7 @@ class Fetcher:
         may_ask = self._silent.get(holders, began) <= began
         try:
             await (await self.open(reference, for_bytes=may_ask)).probe(may_ask=may_ask)
-        except (Unreachable, asyncio.CancelledError):
+        except Unreachable, asyncio.CancelledError:
             if (now := self.clock.monotonic()) - began > SILENT_SECONDS:
                 self._silent[holders] = now + BACK_OFF_SECONDS
             raise

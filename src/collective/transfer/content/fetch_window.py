@@ -4,11 +4,8 @@ The window is what the line carries in a second, measured during the fetch that 
 first, while holders are away, and over a thin line, where a fixed number of calls would run into their timeouts.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable, Iterable
-from typing import TypeVar
 
 from collective.core.clock import Clock
 from collective.core.sizes import KIB, MIB
@@ -19,10 +16,9 @@ LEAST_BYTES = 64 * KIB  # once bytes come: a slow disk or a long round trip look
 MOST_FILES = 32  # half of the calls that a connection takes
 MOST_BYTES = 8 * MIB  # the file that begins last may exceed it; its fetch keeps up to 8 MiB more in memory
 FILM_BYTES = 16 * MIB  # such files go one after the other, whatever `least_files` is: a disk would seek between them
-File = TypeVar("File")
 
 
-async def fetch_each(
+async def fetch_each[File](
     files: Iterable[tuple[File, int]],
     fetch: Callable[[File], Awaitable[None]],
     received_bytes: Callable[[], int],

@@ -14,12 +14,9 @@ A holder that was unreachable may be back, so it can be the hedge again. The req
 The caller supplies the calls: nothing here touches a socket or a buffer.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable, Coroutine
 from dataclasses import dataclass
-from typing import TypeVar
 
 from collective.core.errors import CollectiveError, Unreachable
 from collective.transfer.content.holder import HEDGE_MOST_SECONDS, Holder
@@ -30,7 +27,6 @@ from collective.transfer.content.version_pages import KnownChunk
 QUIET_SECONDS = 0.7  # TCP sends a lost packet again sooner, also through a router's full buffer
 RETRY_SECONDS = 2.0  # before a holder that failed is asked again: each attempt dials, and is logged
 SILENT, STUCK, SLOWER = "it is silent", "it answers only later reads", "another one is faster"
-Answer = TypeVar("Answer")
 
 
 @dataclass(slots=True)
@@ -41,7 +37,7 @@ class HedgedRequest:
     holders: VersionHolders
     chunk: KnownChunk | None
 
-    async def run(
+    async def run[Answer](
         self, ask: Callable[[Holder], Coroutine[object, object, Answer]], accept: Callable[[Answer], Awaitable[None]]
     ) -> dict[str, CollectiveError] | None:
         """None once `accept`, which gets one answer at a time, has taken one; else what was raised, by member."""
@@ -88,7 +84,7 @@ class HedgedRequest:
                 task.cancel()
         return failures
 
-    async def wait(
+    async def wait[Answer](
         self, running: dict[asyncio.Task[Answer], Holder], others: list[Holder], least_seconds: float = 0.0
     ) -> str | None:
         """None as soon as a call has ended; else why it is time to ask the first of `others`, which it may reorder."""

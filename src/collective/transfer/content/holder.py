@@ -4,8 +4,6 @@ The tickets of the two best holders are fetched in advance, so that failover is 
 holder's bytes.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Coroutine, Iterator, Sequence
 from dataclasses import dataclass, field
@@ -320,7 +318,7 @@ async def salvage_segment(
         if isinstance(failure, Corrupt | NotFound):
             try:
                 return holder, *await holder.read_verified(*place, segment, salvage=True)
-            except (Corrupt, NotFound):
+            except Corrupt, NotFound:
                 continue
             except CollectiveError as error:
                 failures[holder] = error.bare()

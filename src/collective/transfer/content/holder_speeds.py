@@ -8,8 +8,6 @@
    the holder may recover.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Iterable, Sequence
 from math import ceil, inf

@@ -6,8 +6,6 @@ more than keep the line busy.
 As BBR does (draft-ietf-ccwg-bbr), it takes the rate that was seen times the shortest answer. Pure.
 """
 
-from __future__ import annotations
-
 from math import inf
 from typing import NamedTuple
 

@@ -4,8 +4,6 @@ Of several nodes, one that fails or is late is skipped for a while. Only when th
 dialled again and again, with growing pauses, as a single node is. The ticket is shown anew on each connection.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import copy
@@ -14,7 +12,6 @@ import math
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from dataclasses import dataclass
 from functools import partial
-from typing import TypeVar
 
 from collective.core.address import parse_address
 from collective.core.backoff import Backoff
@@ -40,7 +37,6 @@ DISK_SECONDS = 30.0  # … and from its disk: twice what that takes to spin up
 IDS_PER_QUESTION = 512
 WRITES_AT_ONCE = 2  # of one caller: one is on the line while the disk syncs the other
 NODE_FAILURES = (Unreachable, Misconfigured)  # the second is an error of its disk
-_Answer = TypeVar("_Answer")
 Locate = Callable[[], Awaitable[Sequence[control_pb2.NodeLocation]]]
 """Where the nodes are now. Raises: CollectiveError."""
 
@@ -264,7 +260,7 @@ class _Node:
                 return {id_} if was_there else set()
         return await write_bundle(connection, handle, chunks, timeout_seconds)
 
-    async def _call_once(self, ask: Callable[[DataConnection, int], Awaitable[_Answer]]) -> _Answer:
+    async def _call_once[Answer](self, ask: Callable[[DataConnection, int], Awaitable[Answer]]) -> Answer:
         """Raises: Unreachable, after which the node is skipped."""
         with contextlib.suppress(*NODE_FAILURES, TimeoutError):
             async with asyncio.timeout(INDEX_SECONDS):
@@ -273,7 +269,7 @@ class _Node:
         self.skipped_until = asyncio.get_running_loop().time() + SKIP_SECONDS
         raise Unreachable(f"{self._node.address} does not answer")
 
-    async def _call(self, ask: Callable[[DataConnection, int], Awaitable[_Answer]]) -> _Answer:
+    async def _call[Answer](self, ask: Callable[[DataConnection, int], Awaitable[Answer]]) -> Answer:
         """A call with the handle of this connection. A node that stays away is asked once in a while only."""
         now = asyncio.get_running_loop().time
         tries = DIAL_TRIES if now() >= self._silent_until else 1

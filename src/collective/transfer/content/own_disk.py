@@ -6,8 +6,6 @@ unknown, or on another machine          the nodes: their indexes find a chunk wi
 silent, or its coordinator is           any disk here, and for a moment the node is not asked again
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter, defaultdict
 from collections.abc import Awaitable, Callable, Sequence

@@ -5,8 +5,6 @@
 All reads of a process share its connections to a node. It presents a version's ticket and page once on each.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, field

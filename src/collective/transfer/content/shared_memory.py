@@ -11,15 +11,12 @@ of that name. It finds none where it runs on another machine, in another contain
 over the connection then. Source: memfd_create(2), and /proc/pid/fd in proc(5).
 """
 
-from __future__ import annotations
-
 import asyncio
 import mmap
 import os
 import secrets
 from collections.abc import AsyncIterator, Callable
 from contextlib import ExitStack, asynccontextmanager
-from typing import Generic, TypeVar
 
 from collective.core.buffers import fresh_buffer
 from collective.core.errors import NotFound, Refused
@@ -36,10 +33,9 @@ LEAST_BYTES = MIB  # of smaller chunks many are on their way at once, and wait f
 AT_ONCE = 4  # chunks of 8 MiB, as many as a connection has under way
 IDLE_SECONDS = 2.0  # then the memory goes back to the system
 NAME_BYTES = 16
-T = TypeVar("T")
 
 
-class _Pool(Generic[T]):
+class _Pool[T]:
     """Up to `AT_ONCE` pieces of memory, kept while they are used again and again."""
 
     def __init__(self, make: Callable[[], T], dispose: Callable[[T], None] = lambda piece: None) -> None:
@@ -90,7 +86,7 @@ class SharedSender:
                         size_bytes=len(encrypted),
                     )
                     return (await WRITE_SHARED.ask(connection, request, timeout_seconds)).already_there
-        except (NotFound, OSError):  # the node does not see it; or a limit of this process forbids such files
+        except NotFound, OSError:  # the node does not see it; or a limit of this process forbids such files
             pass
         self._works = False
         return None

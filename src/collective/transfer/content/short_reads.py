@@ -13,8 +13,6 @@ After False the caller uses the ordinary way (`VersionSource.fill`), which asks 
 them. It alone handles silence and failures, and raises their errors.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from collections.abc import Callable
@@ -64,7 +62,7 @@ class _Read:
             else:
                 hash_bytes = lane_pb2.ReadReply.FromString(head).hash_bytes
             self.chunk.decrypt(bytes(body[:hash_bytes]), self.first, body[hash_bytes:], self.out)
-        except (CollectiveError, DecodeError, ValueError):
+        except CollectiveError, DecodeError, ValueError:
             self.failed()
             return
         if self.cached is not None:

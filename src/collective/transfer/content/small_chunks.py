@@ -1,7 +1,5 @@
 """Small chunks on their way to a node: many share one frame, one answer and the syncs of the disk there."""
 
-from __future__ import annotations
-
 from collections.abc import Buffer, Iterable, Iterator, Mapping, Sequence
 from operator import itemgetter
 

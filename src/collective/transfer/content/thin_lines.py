@@ -4,8 +4,6 @@ Late answers do not show it. They may come from a slow disk or a busy processor,
 further. But those answers arrive in bursts, whereas on a thin line one is always arriving, a little at a time.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 

@@ -1,13 +1,10 @@
 """Asks holders' coordinators for read tickets, and for bytes where no data connection leads to them."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 from math import inf
-from typing import TypeVar
 
 from google.protobuf.message import Message
 
@@ -32,8 +29,6 @@ OFF_SECONDS = 30.0  # a home is taken for switched off after so long: a command'
 BACK_OFF_SECONDS = 1.0
 VERSIONS_PER_BATCH = 8  # four fill the window of files; with two of 16 a repair over 40 ms takes a fifth longer
 SLOW_SECONDS = 0.1  # for a ticket; such a line would idle between batches, a third of the time at 300 ms
-_Request = TypeVar("_Request", bound=Message)
-_Reply = TypeVar("_Reply", bound=Message)
 
 
 class RpcTicketProvider:
@@ -80,7 +75,9 @@ class RpcTicketProvider:
         self._locate(holder_domain, reply)
         return reply
 
-    async def _call(self, domain: str, method: PeerMethod[_Request, _Reply], request: _Request) -> _Reply:
+    async def _call[Request: Message, Reply: Message](
+        self, domain: str, method: PeerMethod[Request, Reply], request: Request
+    ) -> Reply:
         """A home that is off is dialled once a second, and other callers get that error. Else a scan of its files dials
         five times for each, or waits for three timeouts."""
         now = asyncio.get_running_loop().time

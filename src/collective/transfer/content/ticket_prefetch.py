@@ -4,8 +4,6 @@ A call for a single ticket costs the coordinator as much as all other work for a
 audit log, the mount reports once a second which of these tickets programs have used.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import OrderedDict
 from collections.abc import Awaitable, Callable, Iterator, Sequence

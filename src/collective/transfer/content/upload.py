@@ -9,8 +9,6 @@ chunk of what it writes (the version's entry counts as its statement of that), s
 and encrypted again: with the same key, which gives the very same chunk.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import os

@@ -1,7 +1,5 @@
 """Orders the members that hold a version by how they have behaved."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections import deque

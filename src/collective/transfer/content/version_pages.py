@@ -1,7 +1,5 @@
 """The pages of one version: which chunks it has, and their keys. From this home's catalogue, or from the holders."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import Awaitable, Callable

@@ -9,8 +9,6 @@ Everything is compared each time, so an interrupted round leaves nothing to cont
 known that may need a chunk (`waits_for`), and stops when a part of that is missing.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 from collections.abc import Awaitable, Callable, Set

@@ -8,8 +8,6 @@ Each peer has a short queue of messages; an unreachable peer does not delay the 
 is back. The effects of one call are carried out in order, the engine's state first.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import math

@@ -1,7 +1,5 @@
 """Delivers gossip messages to a member's known endpoints, or else to addresses that discovery finds."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from contextlib import aclosing, suppress
 

@@ -4,8 +4,6 @@ Who may follow which feed and whose key signs what change only with root and mem
 grant ends: the view is made anew when one of those feeds moved, and every `RIGHTS_SECONDS`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 

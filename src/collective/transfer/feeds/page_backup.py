@@ -8,8 +8,6 @@ start writes, so that no database uses the store unnoticed.
 Source: docs/protocol/database-recovery.md.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 from collections.abc import Callable

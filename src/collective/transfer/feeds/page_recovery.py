@@ -5,8 +5,6 @@ This happens after a new epoch, an adoption or the return of versions, and again
 members. If no member has the list of a version, this home declares that version lost.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import defaultdict
 from collections.abc import AsyncIterator, Iterator

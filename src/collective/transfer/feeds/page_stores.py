@@ -3,8 +3,6 @@
 Format: docs/protocol/database-recovery.md.
 """
 
-from __future__ import annotations
-
 import asyncio
 import io
 import os
@@ -17,7 +15,7 @@ from dataclasses import dataclass, replace
 from functools import cache
 from itertools import islice
 from pathlib import Path
-from typing import TYPE_CHECKING, BinaryIO, TypeVar
+from typing import TYPE_CHECKING, BinaryIO
 
 from collective.chunks import page_name
 from collective.core.disk_errors import disk_error
@@ -39,10 +37,9 @@ DELETIONS_AT_ONCE = 256  # new pages wait for them
 _RECORD = struct.Struct(">I8s")  # the page's length, and the beginning of its name
 _SEGMENT = re.compile("pages/([0-9a-f]{14})-([0-9]{8})-([0-9a-f]{8})")
 _FILE_SEGMENT = re.compile("([0-9a-f]{14})-([0-9]+)")
-_Answer = TypeVar("_Answer")
 
 Batches = Iterator[tuple[int, bytes]]  # the last rowid of some pages, and their records; blocks
-Pages = Generator[tuple[bytes, bytes], None, None]  # name and bytes; blocks
+Pages = Generator[tuple[bytes, bytes]]  # name and bytes; blocks
 
 
 @dataclass(frozen=True)
@@ -198,7 +195,7 @@ class PageBucket:
             await self._ask(lambda client, path: client.delete(path), path)
             del self._sizes[path]
 
-    async def _ask(self, request: Callable[[ObjectClient, str], _Answer], path: str) -> _Answer:
+    async def _ask[Answer](self, request: Callable[[ObjectClient, str], Answer], path: str) -> Answer:
         with closing(DiskThreads(1)) as thread:  # a store that hangs must not keep the process from exiting
             return await asyncio.wrap_future(thread.submit(lambda: request(self._client(), path)))
 

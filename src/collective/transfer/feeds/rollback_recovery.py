@@ -6,8 +6,6 @@ to their writer, again at every epoch that opens later, until its own database n
 the writer a fork.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 from contextlib import suppress

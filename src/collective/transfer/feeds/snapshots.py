@@ -5,8 +5,6 @@ holder and checked against the signed entry that lays them out. The public one's
 that every follower has.
 """
 
-from __future__ import annotations
-
 import asyncio
 import struct
 from collections.abc import Callable, Iterator, Sequence

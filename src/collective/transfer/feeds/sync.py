@@ -7,8 +7,6 @@ the head that was reported, and offers a snapshot where that stands in for entri
 arrives as if its writer had sent it.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import math
@@ -50,7 +48,7 @@ class EntryServer:
 
     async def follow(
         self, member_domain: str, request: control_pb2.FollowRequest
-    ) -> AsyncGenerator[control_pb2.FollowReply, None]:
+    ) -> AsyncGenerator[control_pb2.FollowReply]:
         """Yield the entries beyond the request's heads, of the named feeds or of all, as far as the member may follow
         them; then `caught_up`. Over a data connection only the first message is sent, and the next request's `after`
         says where to continue."""
@@ -239,7 +237,7 @@ class EntryTaker:
                     if message.at_head:
                         break
                 await self.catalog.notifier.wait_until(is_applied, timeout_seconds)
-        except (CollectiveError, TimeoutError):
+        except CollectiveError, TimeoutError:
             return False
         return is_applied()
 
@@ -284,7 +282,7 @@ class EntryTaker:
 
     async def _answers(
         self, domain: str, request: control_pb2.FollowRequest, timeout_seconds: float, left: Container[bytes]
-    ) -> AsyncGenerator[control_pb2.FollowReply, None]:
+    ) -> AsyncGenerator[control_pb2.FollowReply]:
         """A member's replies, up to `caught_up`. Each takes a request; homes of earlier releases stream them by gRPC.
         The rest of a feed that the caller adds to `left` is not asked for.
 

@@ -1,7 +1,5 @@
 """Finds this home's storage nodes that are away. While one is, this home cannot know which chunks are lost."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterable, Sequence
 

@@ -8,8 +8,6 @@ registered at any time during it.
     registered --no deletion in flight--> looked up on the nodes --there--> in the catalogue, seen by the next round
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from collections.abc import AsyncIterator, Iterable

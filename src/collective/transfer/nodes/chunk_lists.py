@@ -1,7 +1,5 @@
 """Lists chunks with their encrypted sizes: those that a version's pages name, and all that lie on storage nodes."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterable, Mapping
 

@@ -1,7 +1,5 @@
 """Finds the node that has a chunk, so that a distant reader does not ask each one, and no other disk wakes up."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterable
 

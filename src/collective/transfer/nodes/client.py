@@ -1,13 +1,10 @@
 """The calls of a coordinator to its own storage nodes, over one data connection to each."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import math
 import os
 from collections.abc import AsyncIterator, Mapping, Sequence
-from typing import TypeVar
 
 from google.protobuf.message import Message
 
@@ -28,9 +25,6 @@ HAS_PER_CALL = 512
 PUSH_TIMEOUT_SECONDS = 900.0  # a chunk of 8 MiB at a tenth of the least --bwlimit
 CHUNKS_PER_CALL = 8192
 DISK_TIMEOUT_SECONDS = 120.0  # a slow disk takes a while to read, write or delete many large files
-
-_Request = TypeVar("_Request", bound=Message)
-_Reply = TypeVar("_Reply", bound=Message)
 
 
 class NodeCalls:
@@ -106,13 +100,13 @@ class NodeCalls:
             await write_bundle(connection, shown.handle, encrypted, DISK_TIMEOUT_SECONDS)
             node.is_empty = False
 
-    async def call(
+    async def call[Request: Message, Reply: Message](
         self,
         node: NodeRecord,
-        method: DataMethod[_Request, _Reply],
-        request: _Request,
+        method: DataMethod[Request, Reply],
+        request: Request,
         timeout_seconds: float = CALL_TIMEOUT_SECONDS,
-    ) -> _Reply:
+    ) -> Reply:
         """One call on the node's data connection. After `Unreachable` the node counts as away, and is dialled anew."""
         began, connection = asyncio.get_running_loop().time(), None
         try:

@@ -1,7 +1,5 @@
 """The coordinator's list of this home's storage nodes: their status, which takes new chunks, and which has a chunk."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import errno

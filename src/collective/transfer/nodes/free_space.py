@@ -5,8 +5,6 @@ are on a node's disk, their size counts as free here, since it comes back once t
 the data that waits in them.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from copy import copy
 from dataclasses import dataclass

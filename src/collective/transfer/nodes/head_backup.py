@@ -6,8 +6,6 @@ lacks by `compare`, every few seconds and before a coordinator serves. When a no
 the feed is unverified. What this promises: docs/protocol/feeds.md.
 """
 
-from __future__ import annotations
-
 import asyncio
 import concurrent.futures
 from collections.abc import Callable, Iterable, Sequence
@@ -127,7 +125,7 @@ class NodeHeads(FolderHeadKeeper):
         finally:
             try:
                 sending.result(WAIT_SECONDS)
-            except (concurrent.futures.TimeoutError, concurrent.futures.CancelledError):
+            except concurrent.futures.TimeoutError, concurrent.futures.CancelledError:
                 sending.cancel()
                 self._observer.warning("heads.node_late", seconds=WAIT_SECONDS)
 

@@ -1,7 +1,5 @@
 """Limits of a node's use of its machine: chunks written and read at once, and chunks that stay in the page cache."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import OrderedDict
 from contextlib import AbstractAsyncContextManager, nullcontext

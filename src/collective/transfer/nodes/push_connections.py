@@ -4,8 +4,6 @@ A backup program's fsync waits for a push of each file. A new connection adds th
 and TCP's slow start. Each connection carries one push at a time, since copies are paced by connection.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Sequence
 from contextlib import asynccontextmanager

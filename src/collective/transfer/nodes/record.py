@@ -1,7 +1,5 @@
 """What a coordinator knows about one of its storage nodes."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 from collections.abc import Callable

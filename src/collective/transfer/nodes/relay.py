@@ -11,8 +11,6 @@ A member's callers together have `RANGES_PER_MEMBER` ranges under way at each no
 own. Memory: each data connection has what its window admits, and a member that many streams with one part of 1 MiB.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import defaultdict
 from collections.abc import AsyncIterator, Buffer, Callable, Mapping, Sequence

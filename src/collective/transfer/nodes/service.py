@@ -4,8 +4,6 @@
 reads without a ticket, to relay ranges to readers that cannot reach the node.
 """
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import os
@@ -165,7 +163,7 @@ class NodeService:
             if size is not None and not self.store.has(request.chunk_id, size):
                 raise no_such_chunk()
             size, hashes, out = await self._read_stored(caller, request)
-        except (NotFound, Corrupt):
+        except NotFound, Corrupt:
             if not request.salvage:
                 raise
             async with self.limits.reading:

@@ -1,7 +1,5 @@
 """Signs the tickets that open this home's nodes."""
 
-from __future__ import annotations
-
 import os
 from dataclasses import dataclass, field
 

@@ -7,8 +7,6 @@ read only the chunks that those list. Absent and forbidden chunks get the same a
 with a raised policy epoch, and with the connection.
 """
 
-from __future__ import annotations
-
 import itertools
 from collections.abc import Buffer, Sequence
 from dataclasses import dataclass, field

@@ -1,7 +1,5 @@
 """What a process sends to other homes: copies, which it paces, and reads."""
 
-from __future__ import annotations
-
 from collective.identity import ComponentKind
 from collective.net.data.connection import DataConnection
 from collective.net.data.responses import DataCaller

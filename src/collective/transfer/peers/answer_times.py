@@ -3,8 +3,6 @@
 Measured are the short messages of gossip: every few seconds one to each member, also while nothing happens.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left
 from collections import deque
 from dataclasses import dataclass, field

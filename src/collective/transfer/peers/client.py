@@ -7,14 +7,12 @@ the home does not know the call there              the same
 The pool chooses the paths of data connections, and notices silence.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import AsyncGenerator, Callable, Sequence
 from dataclasses import dataclass, field
 from functools import cached_property, partial
-from typing import TYPE_CHECKING, TypeVar
+from typing import TYPE_CHECKING
 
 from google.protobuf.message import Message
 
@@ -43,8 +41,6 @@ REDIAL_SECONDS = 0.25  # between the dials of `call_if_connected`: a mount calls
 PATHS_TRIED = 3
 LEAST_BYTES_PER_SECOND = 16 * KIB  # an eighth of what a line of 1 Mbit/s carries
 SERVICE = "/collective.v1.Federation/"
-_Request = TypeVar("_Request", bound=Message)
-_Reply = TypeVar("_Reply", bound=Message)
 
 
 @dataclass(frozen=True)
@@ -67,9 +63,9 @@ class PeerCalls:
         if "channels" in vars(self):
             await self.channels.close()
 
-    async def call(
-        self, domain: str, method: PeerMethod[_Request, _Reply], request: _Request, timeout_seconds: float
-    ) -> _Reply:
+    async def call[Request: Message, Reply: Message](
+        self, domain: str, method: PeerMethod[Request, Reply], request: Request, timeout_seconds: float
+    ) -> Reply:
         """One call; it may arrive twice when a path falls silent. The timeout grows by the time that a large request
         takes on a thin line. Raises: Unreachable, and what the peer raised."""
         timeout_seconds += max(0, request.ByteSize() - SMALL_BYTES) / LEAST_BYTES_PER_SECOND
@@ -82,13 +78,13 @@ class PeerCalls:
         self._by_grpc[domain] = place
         return reply
 
-    async def call_by_data(
+    async def call_by_data[Request: Message, Reply: Message](
         self,
         domain: str,
-        method: BodyMethod[_Request, _Reply],
-        request: _Request,
+        method: BodyMethod[Request, Reply],
+        request: Request,
         timeout_seconds: float,
-    ) -> _Reply | None:
+    ) -> Reply | None:
         """As `call`; None where it has to go by gRPC."""
         now = asyncio.get_running_loop().time
         deadline = now() + timeout_seconds
@@ -112,9 +108,9 @@ class PeerCalls:
                 return reply
         return None
 
-    async def call_if_connected(
-        self, domain: str, method: BodyMethod[_Request, _Reply], request: _Request, timeout_seconds: float
-    ) -> _Reply | None:
+    async def call_if_connected[Request: Message, Reply: Message](
+        self, domain: str, method: BodyMethod[Request, Reply], request: Request, timeout_seconds: float
+    ) -> Reply | None:
         """One call over the data connection that is open. None where the home does not know the method, or there is
         none: then one is opened for later calls. Raises: as `call`."""
         if self.connections.opened(f"coord@{domain}") is None:
@@ -127,14 +123,14 @@ class PeerCalls:
             return None
         return await method.ask(connection, request, timeout_seconds, stays=False)
 
-    async def call_at(
+    async def call_at[Request: Message, Reply: Message](
         self,
         domain: str,
         places: Sequence[str],
-        method: PeerMethod[_Request, _Reply],
-        request: _Request,
+        method: PeerMethod[Request, Reply],
+        request: Request,
         timeout_seconds: float,
-    ) -> tuple[str, _Reply]:
+    ) -> tuple[str, Reply]:
         """One call by gRPC at whichever place connects first: the place, the reply. Raises as `call`."""
         now, coordinator = asyncio.get_running_loop().time, FederatedAddress("coord", domain)
         deadline = now() + timeout_seconds
@@ -142,9 +138,9 @@ class PeerCalls:
         name, seconds = SERVICE + method.name, deadline - now()
         return place, await self.channels.unary(coordinator, place, name, request, method.reply, seconds)
 
-    async def stream(
-        self, domain: str, name: str, request: Message, reply_type: type[_Reply], connect_seconds: float
-    ) -> AsyncGenerator[_Reply, None]:
+    async def stream[Reply: Message](
+        self, domain: str, name: str, request: Message, reply_type: type[Reply], connect_seconds: float
+    ) -> AsyncGenerator[Reply]:
         """A stream of answers by gRPC, until it ends. Raises as `call`."""
         coordinator = FederatedAddress("coord", domain)
         place = await self.channels.first_place(coordinator, self._grpc_places(domain), connect_seconds)

@@ -6,8 +6,6 @@ open --nothing comes for 1 s--> a spare serves, on another path or the same; the
   +--an earlier path answers again--> a new connection there replaces it, without a pause
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 from collections.abc import Callable, Sequence

@@ -1,7 +1,5 @@
 """Opens a data connection to a component that can be reached at several places."""
 
-from __future__ import annotations
-
 from collections.abc import Coroutine, Mapping, Sequence
 from functools import partial
 from typing import Any, Protocol

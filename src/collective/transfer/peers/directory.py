@@ -7,8 +7,6 @@ restarts through `save`; other processes of the home read what the coordinator s
 of this home's own coordinator is known locally (`own`), and comes first.
 """
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Callable, Iterable, Mapping
 

@@ -8,8 +8,6 @@ side has shown the certificate of the member that is meant. A false answer costs
 A member that cannot be found is searched for again after a pause that doubles, and at once when it has connected.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import AsyncGenerator, Awaitable, Callable, Sequence
 
@@ -31,7 +29,7 @@ class Discovery:
         self._clock = clock
         self._pauses = defaultdict[str, Backoff](lambda: Backoff(FIRST_PAUSE_SECONDS, LAST_PAUSE_SECONDS))  # by member
 
-    async def search(self, domain: str, *, only_lan: bool = False) -> AsyncGenerator[list[feed_pb2.Endpoint], None]:
+    async def search(self, domain: str, *, only_lan: bool = False) -> AsyncGenerator[list[feed_pb2.Endpoint]]:
         """Yield addresses to dial, one source at a time; the next source is asked only when the caller continues.
         Yields nothing during the backoff after the last search."""
         now = self._clock.monotonic()

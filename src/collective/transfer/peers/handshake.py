@@ -9,8 +9,6 @@ only say where to call back.
          +--refused--> reported, and left alone for this life
 """
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Callable
 from dataclasses import dataclass, field

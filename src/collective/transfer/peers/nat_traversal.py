@@ -8,8 +8,6 @@
 machine use these paths through the coordinator's local proxies.
 """
 
-from __future__ import annotations
-
 import asyncio
 import socket
 from collections import Counter, defaultdict

@@ -8,8 +8,6 @@ The own node sees only the loopback, where it can tell neither the round trip no
 coordinator watches the path, and ends the tunnel when it is lost; the node then dials another.
 """
 
-from __future__ import annotations
-
 import asyncio
 import socket
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Tests paths by dialling them: to this home (`ReachService`), and to others (`PathReportService`, `PathProbes`)."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import Awaitable, Callable, Iterable

@@ -6,8 +6,6 @@
 It also asks those homes for hole punching or forwarding to a member that cannot be dialled (`reverse_server`).
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import math
@@ -16,7 +14,6 @@ from collections import Counter, defaultdict
 from collections.abc import Awaitable, Callable, Coroutine, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import partial
-from typing import TypeAlias
 from weakref import WeakKeyDictionary
 
 from collective.core.address import FederatedAddress
@@ -57,7 +54,7 @@ MOST_TASKS = 512
 CONNECTIONS_PER_MEMBER = 128  # to the node, or being punched; the member may ask for all other homes
 ADOPTED = frozenset({lane_pb2.LINE_CALLS, lane_pb2.LINE_DATA})
 MOST_SERVERS = 16  # to which reverse connections are kept; further members are reached through these
-Port: TypeAlias = lane_pb2.LinePort.ValueType
+type Port = lane_pb2.LinePort.ValueType
 
 
 @dataclass(frozen=True)

@@ -17,8 +17,6 @@ A member *waits* at the home to which it keeps a reverse connection. Only coordi
 a connection ends only at a port that the waiting home itself names as its own, or at a registered node.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import math
@@ -27,7 +25,7 @@ from collections import Counter
 from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass, field
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any
 
 from collective.core.clock import Clock
 from collective.core.errors import FORWARDS_NOTHING, CollectiveError, Full, NotFound, Refused, Unreachable
@@ -53,7 +51,6 @@ CONNECTIONS = 2048
 TURN_SECONDS = 0.05  # of one connection at the rate, at most
 ROUND_SECONDS = 0.15  # for the turns of all: a connection that waits for a second counts as silent
 SMALLEST_BURST_BYTES = 256 << 10
-_BackRequest = TypeVar("_BackRequest", lane_pb2.CallBackRequest, lane_pb2.MeetBackRequest)
 _Serve = Callable[[socket.socket, socket.socket], Awaitable[None]]  # the asker's connection, and the member's
 
 
@@ -120,8 +117,8 @@ class ReverseServer:
         """A connection to a port of a member that waits here. Raises: Unreachable, and what it refused with."""
         return await self._asked_for(member, CALL_BACK, lane_pb2.CallBackRequest(port=port))
 
-    async def _asked_for(
-        self, member: str, method: DataMethod[_BackRequest, Any], request: _BackRequest
+    async def _asked_for[BackRequest: (lane_pb2.CallBackRequest, lane_pb2.MeetBackRequest)](
+        self, member: str, method: DataMethod[BackRequest, Any], request: BackRequest
     ) -> socket.socket:
         """A connection that a waiting member opens when it is asked to."""
         with self.arrivals.expect(member) as arrival:
@@ -141,8 +138,8 @@ class ReverseServer:
             raise Unreachable(f"{member} has no connection to this home")
         return self._waiting[member]
 
-    async def _was_asked(
-        self, waiting: _ReverseConnection, method: DataMethod[_BackRequest, Any], request: _BackRequest
+    async def _was_asked[BackRequest: (lane_pb2.CallBackRequest, lane_pb2.MeetBackRequest)](
+        self, waiting: _ReverseConnection, method: DataMethod[BackRequest, Any], request: BackRequest
     ) -> bool:
         """Call the member over its reverse connection. False if the member replaced that connection meanwhile, as after
         its router dropped it."""
@@ -199,7 +196,9 @@ class ReverseServer:
         """Cut what is joined."""
         await self._tasks.cancel()
 
-    def _calling_back(self, member: str, method: DataMethod[_BackRequest, Any], back: _BackRequest) -> Connect:
+    def _calling_back[BackRequest: (lane_pb2.CallBackRequest, lane_pb2.MeetBackRequest)](
+        self, member: str, method: DataMethod[BackRequest, Any], back: BackRequest
+    ) -> Connect:
         """A function that makes a waiting member dial back. Raises: NotFound."""
         if not self.has(member):
             raise NotFound(f"{member} has no connection to the home in between")

@@ -4,8 +4,6 @@ A home behind a router knows neither the address that others see nor the one tha
 sees the first, the home that calls it knows the second.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field

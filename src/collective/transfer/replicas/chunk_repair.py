@@ -8,8 +8,6 @@ A home's downlink is several times a friend's uplink, so each holder has a queue
 pauses. A version is in the queues of all its holders, and the first to reach it fetches it.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import itertools

@@ -1,7 +1,5 @@
 """Moves the chunks of copies that a member has accepted: from this home's nodes, or on from other holders."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import AsyncIterator, Callable, Sequence
 from dataclasses import dataclass, field
@@ -134,7 +132,7 @@ class ChunkPusher:
             )
             try:
                 return await self.nodes.client.push(node, request)
-            except (Unreachable, Refused):  # refused: another node has that address in this network
+            except Unreachable, Refused:  # refused: another node has that address in this network
                 if address == self.nodes.embedded.address:
                     raise
             self._relays_until[address] = now() + RELAY_SECONDS

@@ -1,8 +1,6 @@
 """Which versions one worker of `sender` offers to a member next: retries that are due, then its lists, then the
 deferred copies."""
 
-from __future__ import annotations
-
 import heapq
 import math
 from collections import deque

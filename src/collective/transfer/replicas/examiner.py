@@ -8,8 +8,6 @@
 A challenge is an ordinary read, so the holder cannot tell it from other reads.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter, deque
 from collections.abc import Callable, Coroutine, Iterable, Mapping, Sequence, Set

@@ -7,8 +7,6 @@ its own copy (`--overflow`), has no space for one, or has no storage at all. It 
 cannot reach that home.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 from collections import Counter
@@ -175,7 +173,7 @@ class RemoteCopies:
             *starts, first = accumulate(stripes.values(), initial=first)
             self._reading.update(one.domain for one in stripes)
             try:
-                await run_all(map(partial(self._read, chunk), stripes, starts, stripes.values()))
+                await run_all(map(partial(self._read, chunk), stripes, starts, stripes.values(), strict=True))
             finally:
                 self._reading.subtract(one.domain for one in stripes)
             senders += [one for one in stripes if one not in senders]

@@ -4,8 +4,6 @@ Pinned: all that is below a pin, now or later. Popular: what its mounts read on 
 capacity is free; deletion removes these copies first when space is needed.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable, Iterable
 from contextlib import AsyncExitStack

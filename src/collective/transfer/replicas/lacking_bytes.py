@@ -4,8 +4,6 @@ The member has the chunks of the same file's earlier contents. A file that is st
 earlier contents, so versions that were delivered lately are compared too.
 """
 
-from __future__ import annotations
-
 import heapq
 
 from collective.catalog import holdings

@@ -6,8 +6,6 @@ once a day, all acknowledged versions are compared with one listing of the nodes
 `unchecked` counts the versions that are still unverified.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections import Counter

@@ -6,15 +6,12 @@ In that minute a reader that asks one node after the other for a chunk finds it 
 round deletes from the node what other nodes have received by then.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 from collections import deque
 from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Sequence
 from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass, field
-from typing import TypeVar
 
 from collective.core.clock import Clock
 from collective.core.errors import CollectiveError, Corrupt, Full, Misconfigured, NotFound, Refused, Unreachable
@@ -31,7 +28,6 @@ from collective.wire import control_pb2, lane_pb2
 ROUND_SECONDS = 60.0
 CHUNKS_AT_ONCE = 32  # 256 MiB of films
 UNDONE = "undone:"  # before the address of a node that awaits its round after `--undo`
-_Result = TypeVar("_Result")
 
 
 class UnreadableChunks(Unreachable):
@@ -246,7 +242,7 @@ class NodeDrain:
         raise Unreachable("no other storage node answers and takes data", "start, repair or add one")
 
 
-async def _one_by_one(chunks: Chunks, step: Callable[[Chunks], Awaitable[_Result]]) -> list[_Result]:
+async def _one_by_one[Result](chunks: Chunks, step: Callable[[Chunks], Awaitable[Result]]) -> list[Result]:
     """Repeat for each chunk a step that failed for all together. Raises: UnreadableChunks after the last; Unreachable
     if the store failed for each of a whole portion."""
     results, failures = [], []

@@ -4,8 +4,6 @@ New files of media DataStores go to fast nodes first (chunks/placement). Chunks 
 (node_drain).
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Sequence
 from dataclasses import dataclass, field

@@ -1,7 +1,5 @@
 """Withdraws a storage node for good: says which contents only it has, and has them fetched from other homes."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable, Iterator, Sequence, Set
 from dataclasses import dataclass

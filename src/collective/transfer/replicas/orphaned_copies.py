@@ -7,8 +7,6 @@
 Files are not fetched: that is for an adopter to decide.
 """
 
-from __future__ import annotations
-
 import asyncio
 from dataclasses import dataclass, field
 

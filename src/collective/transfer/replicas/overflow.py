@@ -6,8 +6,6 @@ Deletion then frees the space here. If such a version later has too few holders,
 (`forwarding`), or assigned to this home again and fetched back.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import deque
 from collections.abc import Awaitable, Callable, Iterable, Sequence, Set

@@ -6,8 +6,6 @@ The capacity is the most that both carried together lately. Under a limit that e
 lifted for a tenth of the time, which a player's read-ahead covers.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 from collections import deque

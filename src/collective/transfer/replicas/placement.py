@@ -1,7 +1,5 @@
 """Chooses the members that hold a version: the catalogue's facts, given to the pure ranking of `chunks.placement`."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping, Sequence, Set
 from dataclasses import dataclass, field, replace
 

@@ -12,8 +12,6 @@ Half of them are drawn by files, half by bytes: neither many small files nor one
 Bytes that a holder may just have read from another home prove nothing; if most answers are such, it fails the audit.
 """
 
-from __future__ import annotations
-
 import math
 from collections import deque
 from collections.abc import Iterable

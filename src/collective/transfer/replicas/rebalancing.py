@@ -1,7 +1,5 @@
 """Changes the members that a version is placed on, where it has too few copies or too many."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 from collections import deque

@@ -9,8 +9,6 @@ Chunks that are here already are not sent again, unless the sender has no right 
 (catalog/chunk_origins): then they count as missing, and the next ticket is for sending all chunks.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import Callable, Iterator, Mapping, Sequence

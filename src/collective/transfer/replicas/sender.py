@@ -11,8 +11,6 @@ All members share this home's uplink, so second copies go first: a worker defers
 until it reaches the end of its lists.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 from collections import defaultdict
@@ -490,7 +488,7 @@ class ReplicaSender:
                 request.sample.add(id=id_, sealed_bytes=size_bytes)
         try:
             offer = await self.coordinators.call(member, OFFER_COPY, request, CALL_TIMEOUT_SECONDS)
-        except (Full, NotFound):
+        except Full, NotFound:
             self._note_answer(member, is_refusal=True)
             raise
         self._note_answer(member, is_refusal=len(_refused(copies, offer.answers)) == len(copies))

@@ -3,8 +3,6 @@
 Acknowledgements are not enough: a dead disk reports no loss, and a home on a new one signs nothing until recovered.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Container
 

@@ -11,8 +11,6 @@ A change that can never be committed is isolated and refused, so that it does no
 home are kept where `collective pending` lists them: the mount reported success to its programs long before.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import deque
 from collections.abc import AsyncIterator, Awaitable, Callable, Container, Sequence

@@ -9,8 +9,6 @@ the keys of the chunks are encrypted anew, since who may read the new DataStore 
 In the old DataStore the files count as removed, and are kept there for as long as other removed files.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterator, Sequence
 from contextlib import AsyncExitStack

@@ -12,8 +12,6 @@ While the journal of an ended mount is not claimed (`orphaned_journals`), leases
 its recovery process.
 """
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 from collections.abc import AsyncIterator, Callable, Iterable, Mapping, Sequence

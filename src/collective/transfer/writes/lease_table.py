@@ -21,8 +21,6 @@ the change. A coordinator that starts while leases of an earlier run may exist g
 Directories in which a session has unsent changes (`claim`) are its own until they are recalled, like leases.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager

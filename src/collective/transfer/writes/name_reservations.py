@@ -13,8 +13,6 @@ reservation therefore yields to the same member's next queued operation on that 
 mount may be alive, and two programs would both have made the name.
 """
 
-from __future__ import annotations
-
 import math
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Sequence

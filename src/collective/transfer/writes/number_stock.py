@@ -4,8 +4,6 @@ With numbers in stock a home creates files in another member's DataStore while i
 its number for ever. The owner notes each block in the feed and gives no number twice.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import dataclass, field

@@ -12,8 +12,6 @@ goes on.
     orphaned    free          is gone                                    until it is claimed, or nothing is in it
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 from collective.transfer.writes.lease_table import TERM_SECONDS

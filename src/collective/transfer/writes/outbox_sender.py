@@ -15,8 +15,6 @@ An owner that cannot commit (recovery mode, a full disk) counts as away. So does
 DataStore is unverified.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import defaultdict
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
@@ -288,7 +286,7 @@ class OutboxSender:
         send = partial(self._send, store, compare_and_set=False)
         try:
             return await self.send_independent(store.feed_id, [row.change for row in rows], send)
-        except (Unreachable, Full, Misconfigured):
+        except Unreachable, Full, Misconfigured:
             raise  # the owner is away, or this home cannot write just now
         except Refused as error:
             if not any(names_removal(error.message, home) for home in (store.owner, self.catalog.own_domain)):

@@ -4,8 +4,6 @@ An exclusive create waits for this answer alone, so it is given at once: nothing
 no reservation submits the creation as a compare-and-set change, whose outcome has the reason.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Mapping, Sequence
 

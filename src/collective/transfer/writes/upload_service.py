@@ -5,8 +5,6 @@ then wait with `await_level`. Contents go to the writer's own nodes, also those 
 owner gets its copy afterwards.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Set
 from dataclasses import dataclass, field

@@ -4,8 +4,6 @@ Pure. An operation comes with everything needed to apply it; here its parts are 
 layout and pages of its content, its size. Whether it is allowed, and still fits, the catalogue judges.
 """
 
-from __future__ import annotations
-
 import errno
 import stat
 from collections.abc import Iterable, Iterator, Sequence

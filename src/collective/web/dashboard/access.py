@@ -4,8 +4,6 @@ bring the link's token in a header.
 `token` is the present one, "" while there is none. A new token ends all visits with the one before.
 """
 
-from __future__ import annotations
-
 import hmac
 from hashlib import sha256
 

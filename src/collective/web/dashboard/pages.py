@@ -1,7 +1,5 @@
 """Serves the dashboard: the page, its files, and updates for as long as the page is open."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from importlib import resources

@@ -1,7 +1,5 @@
 """The transfer rates of copies, computed from samples of how much has arrived."""
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Iterable, Mapping
 from typing import Any

@@ -3,8 +3,6 @@
 A `tone` is good, warn, bad or quiet; the style sheet has a colour and the page a sign for each.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping, Set
 from dataclasses import dataclass
 from typing import Any
