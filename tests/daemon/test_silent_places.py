@@ -171,7 +171,7 @@ async def test_registering_at_a_coordinator_of_the_first_release(
 
         async def close(self) -> None: ...
 
-    monkeypatch.setattr("collective.net.rpc.client.Channels", Channels)
+    monkeypatch.setattr("collective.daemon.coordinator_calls.Channels", Channels)
     node = alice.credentials("node-02", ComponentKind.NODE, CLOCK.wall())
     dial, policy = Dialer(node, alice.trust, PathTable(CLOCK), CLOCK), NodePolicy(DOMAIN)
     one = Registration(dial, node, policy, alice.trust, alice.keep(node, tmp_path), CLOCK, SILENT)

@@ -46,7 +46,10 @@ def name_servers(*addresses: str, port: int, timeout_seconds: float = 1.0) -> It
     """In place of this machine's."""
     resolver = Resolver(configure=False)
     resolver.nameservers, resolver.port = list(addresses), port
-    with patch("dns.resolver.Resolver", lambda: resolver), patch("collective.net.dns.TIMEOUT_SECONDS", timeout_seconds):
+    with (
+        patch("collective.net.dns.Resolver", lambda: resolver),
+        patch("collective.net.dns.TIMEOUT_SECONDS", timeout_seconds),
+    ):
         yield
 
 

@@ -20,11 +20,11 @@ from collective.core.printable import printable
 from collective.core.sizes import format_size
 from collective.core.unsent_count import LISTED_CHANGES, format_unsent
 from collective.daemon.home_folder import OLDER_COORDINATOR, HomeFolder, default_home
+lazy from collective.daemon.home import Home  # loads the catalogue, half a second
 
 if TYPE_CHECKING:
     from click.shell_completion import CompletionItem
 
-    from collective.daemon.home import Home
     from collective.daemon.unsent_changes import UnsentJournal
 
 
@@ -85,8 +85,6 @@ def note_other_home(remedies: Iterable[str]) -> None:
 
 def current_home(config_file: Path | None = None) -> Home:
     """The same, for commands that open what is in it."""
-    from collective.daemon.home import Home  # loads the catalogue, half a second
-
     return Home(current_folder().path, config_file)
 
 

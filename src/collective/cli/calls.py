@@ -17,6 +17,7 @@ from collective.daemon.home_folder import HomeFolder
 from collective.daemon.runtime import run
 from collective.net.commit_paths import flush_before
 from collective.wire import control_pb2
+lazy from collective.daemon.home import Home  # loads the catalogue, half a second
 
 LARGE_CHANGE_SECONDS = 24 * 3600.0  # a million names take a quarter of an hour; an end of the coordinator is noticed
 NOTABLE_WAIT_SECONDS = 2.0
@@ -122,8 +123,6 @@ def member_domains(home: HomeFolder) -> set[str]:
         owners = {member_domain(store.owner) for store in list_datastores(home)}  # removed members are no peers
         status = read_status(home)
         return {status["address"].rpartition("@")[2], *(peer["member"] for peer in status["peers"]), *owners}
-    from collective.daemon.home import Home  # loads the catalogue, half a second
-
     return Home(home.path).known_domains()
 
 

@@ -8,6 +8,8 @@ from functools import cache, partial
 from pathlib import Path
 
 import click
+lazy from rich import progress as bar  # scripts do without it
+lazy from rich.console import Console
 
 from collective.cli.arguments import NamedPath, check_number, current_home, shown_name
 from collective.cli.mount_flush import UNSENT_HINT, flush_before_put, flush_mounts
@@ -42,9 +44,6 @@ def _progress_bar(label: str, quiet: bool) -> Iterator[Advance]:
     if quiet or wants_json() or not sys.stderr.isatty():
         yield lambda done, total: None
         return
-    from rich import progress as bar  # scripts do without it
-    from rich.console import Console
-
     columns = (
         bar.TextColumn("{task.description}", markup=False),
         bar.BarColumn(),

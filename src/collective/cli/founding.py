@@ -24,6 +24,7 @@ from collective.daemon.home_folder import SERVICE_COMMANDS
 from collective.daemon.runtime import SystemClock
 from collective.net.endpoints import DEFAULT_PORT, parse_endpoint, parse_host_port
 from collective.wire import control_pb2, feed_pb2
+lazy from collective.cli.join_by_invite import join_by_invite  # loads all that a coordinator is made of
 
 RESERVED_BYTES = 4 << 20  # reserved for a bundle or a request
 
@@ -180,8 +181,6 @@ def join(
         note_unused("with --bundle, which has this home's name", member=member)
         joined = admitted_home(home, SystemClock(), _read(bundle_file), reach)
     else:
-        from collective.cli.join_by_invite import join_by_invite  # loads all that a coordinator is made of
-
         joined, confirmed_by, readable = join_by_invite(home, invite, via, member, reach, yes=yes)
     document = {"federation": joined.federation_domain, "member": joined.member_domain, "home": str(home.path)}
     print_result({**document, "readable": readable} if invite else document)

@@ -6,6 +6,7 @@ from contextlib import suppress
 from shlex import quote
 
 import click
+lazy import segno  # 20 ms that other commands need not wait
 
 from collective.cli.arguments import Pasted, check_number, current_folder, current_home, shown_name
 from collective.cli.calls import call
@@ -164,8 +165,6 @@ def print_code(reply: admission_pb2.CreateInviteReply, command: str, key: str, *
 
 def _qr_code(text: str) -> list[str]:
     """The text to be photographed, two rows of modules in a line; light ones are drawn, as for a dark terminal."""
-    import segno  # 20 ms that other commands need not wait
-
     rows = [list(row) for row in segno.make(text, error="l", micro=False).matrix_iter(border=QUIET_MODULES)]
     rows += [[1] * len(rows[0])] * (len(rows) % 2)
     pairs = zip(rows[::2], rows[1::2], strict=True)

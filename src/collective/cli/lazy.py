@@ -2,6 +2,7 @@
 
 import gc
 import importlib
+lazy from difflib import get_close_matches  # a millisecond that no other command waits for
 
 import click
 from click.shell_completion import CompletionItem
@@ -37,8 +38,6 @@ class LazyGroup(click.Group):
         try:
             return super().resolve_command(ctx, args)
         except click.UsageError as error:
-            from difflib import get_close_matches  # a millisecond that no other command waits for
-
             if args[0] in self._table or not (near := get_close_matches(args[0], self.list_commands(ctx), n=2)):
                 raise
             raise click.UsageError(f"{error.message} Did you mean {' or '.join(map(repr, near))}?", ctx) from error

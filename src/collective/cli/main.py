@@ -19,6 +19,9 @@ from collective.cli.printing import print_error, print_usage, say
 from collective.core.disk_errors import THREADS_HINT, disk_error, failed_file
 from collective.core.errors import CollectiveError, Misconfigured, NotFound, Refused, codes_of
 from collective.core.pasted import option_words
+lazy from collective.cli.arguments import note_older_coordinator, note_other_home
+lazy from collective.cli.mounted_paths import hint_for_mounted  # no command that works waits for it
+lazy from collective.daemon.commands.local_tree import storage_outside  # no command that works waits for it
 
 
 @click.command(
@@ -112,13 +115,9 @@ def main(arguments: Sequence[str] | None = None) -> None:
             traceback.print_exc()
         print_error(explained := _explain(error, words))
         if isinstance(error, CollectiveError):
-            from collective.cli.arguments import note_older_coordinator
-
             with _context_of(words), suppress(CollectiveError, OSError):  # the error may be that there is no home
                 note_older_coordinator("may be the cause")
         if any(word.partition("=")[0] == "--home" for word in words):
-            from collective.cli.arguments import note_other_home
-
             with _context_of(words):
                 note_other_home([explained.hint])
         if isinstance(error, OSError):
@@ -136,8 +135,6 @@ def _context_of(words: Sequence[str]) -> click.Context:
 def _explain(error: Exception, words: Sequence[str]) -> CollectiveError:
     """What the person who typed `words` reads of an error."""
     if isinstance(error, NotFound):
-        from collective.cli.mounted_paths import hint_for_mounted  # no command that works waits for it
-
         with _context_of(words):
             error.hint = hint_for_mounted(word for word in words if word.rstrip("/") in error.message) or error.hint
     if isinstance(error, CollectiveError):
@@ -159,8 +156,6 @@ def _explain(error: Exception, words: Sequence[str]) -> CollectiveError:
 def _hint_for_foreign_files(error: BaseException | None) -> str:
     """The remedy where another user has made files in this user's home, or whose folder it is; else ""."""
     if isinstance(error, PermissionError) and (home := _own_home_around(error.filename)):
-        from collective.daemon.commands.local_tree import storage_outside  # no command that works waits for it
-
         real = Path(os.path.realpath(home))  # chown follows no link
         return (
             "files here, and in a --storage-path, may belong to another user, as after a command with sudo; to take"

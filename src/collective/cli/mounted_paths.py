@@ -10,6 +10,8 @@ from collective.cli.arguments import current_home, shown_name
 from collective.core.errors import CollectiveError
 from collective.core.mount_table import library_around, real_directory
 from collective.daemon.runtime import SystemClock
+lazy from collective.mount.merged.origins import MergedPath
+lazy from collective.mount.merged.tree import MergedTree  # loads the catalogue, half a second
 
 
 def hint_for_mounted(paths: Iterable[str]) -> str:
@@ -26,9 +28,6 @@ def hint_for_mounted(paths: Iterable[str]) -> str:
 
 def _library_paths(mountpoint: Path, names: Sequence[bytes]) -> Sequence[bytes]:
     """In a merged mount one for each home that has it. Raises: NotFound, Refused."""
-    from collective.mount.merged.origins import MergedPath
-    from collective.mount.merged.tree import MergedTree  # loads the catalogue, half a second
-
     home = current_home()
     for row in home.read_mounts():
         if row.get("merged") and real_directory(Path(row["directory"])) == mountpoint:

@@ -15,6 +15,8 @@ from collective.daemon.mount.mounting import mount_in_background, unmount
 from collective.daemon.runtime import SystemClock, die_with_parent, logging_failure, run
 from collective.mount import MountSettings
 from collective.mount.journal.directory import check_journal_disk, unreadable_notes
+lazy from collective.daemon.mount.journal_upload import recover_journals
+lazy from collective.daemon.mount.process import run_mounter  # all that reads and writes the library
 
 MEMORY_CACHE, DISK_CACHE = "128MiB", "50GiB"
 
@@ -139,8 +141,6 @@ def mount(
         merged=tuple(place_of(folder, address) for address in merged),
     )
     if foreground:
-        from collective.daemon.mount.process import run_mounter  # all that reads and writes the library
-
         home = current_home()
         with logging_failure(home.path, "mount"):
             run(run_mounter(home, settings, SystemClock(), ready_descriptor))
@@ -159,8 +159,6 @@ def mount(
 @click.option("--parent", type=int, required=True)
 def recover_orphaned(parent: int) -> None:
     """Send what mounts that died left in their journals, then end."""
-    from collective.daemon.mount.journal_upload import recover_journals
-
     die_with_parent(parent)
     run(recover_journals(current_home(), SystemClock()))
 

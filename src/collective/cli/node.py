@@ -41,6 +41,8 @@ from collective.daemon.runtime import (
 )
 from collective.net.listeners import ports_named_by
 from collective.transfer.nodes.limits import NodeLimits
+lazy from collective.chunks.placement import label_warnings  # only a separate node needs these
+lazy from collective.daemon.config import config_warnings, load_node_config
 
 NODE_DATA_ADDRESS = "127.0.0.1:8003"
 
@@ -170,9 +172,6 @@ def _with_configuration(
     given: NodeSettings, home: HomeFolder, config_file: Path | None, has_path: bool
 ) -> NodeSettings:
     """Fill in what the command line left out: from the file, or as the node was enrolled."""
-    from collective.chunks.placement import label_warnings  # only a separate node needs these
-    from collective.daemon.config import config_warnings, load_node_config
-
     enrolled = home.path / "node.json"
     config = load_node_config(config_file or enrolled)
     section = config.node

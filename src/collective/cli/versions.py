@@ -35,6 +35,7 @@ from collective.daemon.unsent_changes import UnsentJournal, discard_unsent, disc
 from collective.mount.journal.directory import check_journal_disk, unreadable_notes
 from collective.mount.writeback.described import ChangeDescription
 from collective.wire import control_pb2
+lazy from collective.daemon.commands.save_pending import save_pending  # loads the catalogue, half a second
 
 
 @click.command()
@@ -278,8 +279,6 @@ def _print_pending(
 
 
 def _save(folder: Path) -> None:
-    from collective.daemon.commands.save_pending import save_pending  # loads the catalogue, half a second
-
     saved, failures = run(save_pending(current_home(), folder, SystemClock()))
     for name, error in failures.errors:
         note(f"{shown_name(os.fsencode(name))}: {error.message}")

@@ -2,14 +2,13 @@
 
 from contextlib import closing
 from pathlib import Path
+lazy import sqlite3  # most commands need none
 
 SCHEMA_VERSION = 14
 
 
 def has_older_schema(database: Path) -> bool:
     """Whether an earlier release wrote this file and it was not upgraded since; False if it cannot be read."""
-    import sqlite3  # most commands need none
-
     try:
         with closing(sqlite3.connect(f"{database.absolute().as_uri()}?mode=ro", uri=True, timeout=0)) as connection:
             return bool(0 < connection.execute("PRAGMA user_version").fetchone()[0] < SCHEMA_VERSION)

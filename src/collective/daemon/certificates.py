@@ -22,6 +22,7 @@ from collective.identity.renewal import sign_renewal, take_authorities
 from collective.net.data.guests import ask_first_as_guest
 from collective.net.endpoints import parse_host_port
 from collective.wire import admission_pb2
+lazy from collective.admission.join_by_code import read_reply  # loads the catalogue, which a node does without
 
 CHECK_SECONDS = 60.0  # a certificate is due 30 days before it expires
 CLOCK_SECONDS = 4.0  # check sooner when the clock is stepped, as often after a boot, or a certificate is invalid
@@ -62,8 +63,6 @@ async def renew_if_ended(credentials: Credentials, directory: Path, places: Sequ
     """
     if credentials.count(clock.wall()):
         return False
-    from collective.admission.join_by_code import read_reply  # loads the catalogue, which a node does without
-
     der = credentials.certificate.public_bytes(Encoding.DER)
     renew = admission_pb2.RenewEnded(certificate=der, signature=sign_renewal(der, credentials.key))
     question = admission_pb2.GuestRequest(renew=renew).SerializeToString()

@@ -12,10 +12,13 @@ from google.protobuf.message import Message
 from collective.core.address import FederatedAddress
 from collective.core.errors import Unreachable
 from collective.core.unix_sockets import socket_address
+lazy from collective.net.methods import RPC  # loads certificates
+lazy from collective.net.paths.connector import Connector  # loads certificates, which takes 0.2 s that the socket saves
+lazy from collective.net.rpc.calls import LocalChannel  # gRPC takes 20 MB and 40 ms, which mounts and nodes save
+lazy from collective.net.rpc.client import Channels
 
 if TYPE_CHECKING:
     from collective.identity import Credentials, TrustStore
-    from collective.net.rpc.client import Channels
 
 CALL_TIMEOUT_SECONDS = 60.0
 SOCKET_SECONDS = 3.0  # for a process that listens there to answer
@@ -56,8 +59,6 @@ class CoordinatorCalls:
 
 
 def _changes(method: str, request: Message) -> bool:
-    from collective.net.methods import RPC  # loads certificates
-
     only_asks = any(field.name in ("dry_run", "check_removal") for field, _ in request.ListFields())
     return bool(RPC[method.rpartition(".")[2]].changes) and not only_asks
 
@@ -65,8 +66,6 @@ def _changes(method: str, request: Message) -> bool:
 @contextlib.asynccontextmanager
 async def over_socket(path: Path) -> AsyncIterator[CoordinatorCalls | None]:
     """Calls of the Control service; None when no process answers there."""
-    from collective.net.rpc.calls import LocalChannel  # gRPC takes 20 MB and 40 ms, which mounts and nodes save
-
     with socket_address(path) as address:
         channel = LocalChannel(address)
         try:
@@ -84,9 +83,6 @@ async def over_network(
     service: str = "Control",
 ) -> AsyncIterator[CoordinatorCalls]:
     """As the component that `credentials` belong to, at the place that `choose` returns. Raises: Unreachable."""
-    from collective.net.paths.connector import Connector  # loads certificates, which takes 0.2 s that the socket saves
-    from collective.net.rpc.client import Channels
-
     coordinator = FederatedAddress("coord", credentials.identity.member_domain)
     connector = Connector(small_calls=True)  # a laptop's VPN may lose large packets
     channels = Channels(credentials, trust, connector)

@@ -36,6 +36,14 @@ from collective.identity import Credentials, ensure_private_directory, load_cert
 from collective.net.paths.choice import PathRules
 from collective.net.port_mapping.gateways import Gateway
 from collective.wire import feed_pb2
+lazy from collective.daemon.config import load_coordinator_config  # a quarter of a command's start
+lazy from collective.daemon.own_disks import (  # not needed by commands that only read
+    has_other_owner,
+    is_mounted,
+    noted_disk,
+)
+lazy from collective.identity.trust import certified_key_hash
+lazy from collective.transfer.replicas.placement import choose_hosts  # not needed by commands that only read
 
 if TYPE_CHECKING:
     from cryptography import x509
@@ -60,8 +68,6 @@ class Home(HomeFolder):
 
     def config(self) -> CoordinatorConfig:
         """The settings in force. Raises: Misconfigured."""
-        from collective.daemon.config import load_coordinator_config  # a quarter of a command's start
-
         return load_coordinator_config(self.config_path)
 
     def path_rules(self) -> PathRules:
@@ -105,8 +111,6 @@ class Home(HomeFolder):
 
     def last_storage_path(self) -> str:
         """The same for commands, which see neither the options nor the environment of the coordinator."""
-        from collective.daemon.own_disks import is_mounted, noted_disk
-
         configured = self.storage_path()
         if bucket_of(configured)[0] or is_mounted(self, EMBEDDED_NODE, Path(configured)):
             return configured
@@ -194,9 +198,6 @@ class Home(HomeFolder):
         """The folders in which this machine keeps the signed heads (in the home and on its node's disk), and a check
         whether that disk is mounted. A home that remembers no disk may be on a new machine, and needs the heads on
         whichever disk it gets, unless that belongs to another home."""
-        from collective.daemon.own_disks import has_other_owner, is_mounted  # not needed by commands that only read
-        from collective.identity.trust import certified_key_hash
-
         member_ca = self.identity / "member-ca.crt"
         storage, remembered = storage_path or self.last_storage_path(), self.path / f"{EMBEDDED_NODE}.disk"
         folders = [self.heads, Path(storage, "heads")] if is_folder(storage) else [self.heads]
@@ -220,8 +221,6 @@ class Home(HomeFolder):
         self, clock: Clock, observer: Observer = SILENT, heads: FolderHeadKeeper | None = None
     ) -> Callable[[HomeKeys, x509.Certificate], Catalog]:
         """How this home's catalogue is opened for writing; the lock must be held."""
-        from collective.transfer.replicas.placement import choose_hosts  # not needed by commands that only read
-
         trusted = self.trusted_domains()
 
         def choose(store_id: bytes, replicas: int, others: Sequence[str]) -> list[str]:

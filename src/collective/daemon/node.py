@@ -51,6 +51,8 @@ from collective.transfer.nodes.limits import NodeLimits
 from collective.transfer.nodes.service import NodeService, node_handlers
 from collective.transfer.nodes.ticket_sessions import NodePolicy
 from collective.wire import control_pb2
+lazy from collective.daemon.coordinator_search import CoordinatorSearch  # the coordinator's own node never needs it
+lazy from collective.daemon.object_stores import open_bucket  # its library is of use to these nodes alone
 
 SCRUB_SECONDS = 8.0  # between two portions …
 SCRUB_CHUNKS = 128  # … of so many chunks at most
@@ -195,8 +197,6 @@ def _coordinator_places(home: HomeFolder, domain: str, named: str | None) -> tup
     """The `places` and `on_found` of a `Registration`. An address that the user has `named` is not saved."""
     if named:
         return fixed_places(named), lambda place: None
-    from collective.daemon.coordinator_search import CoordinatorSearch  # the coordinator's own node never needs it
-
     search = CoordinatorSearch(home, domain)
     return search.places, search.found
 
@@ -242,8 +242,6 @@ async def _open_store(home: HomeFolder, settings: NodeSettings, credentials: Cre
     address, ca_key_hash = str(credentials.identity.address), certified_key_hash(credentials.member_ca)
     if not bucket_of(settings.storage_path)[0]:
         return await _open_disk(home, settings, ca_key_hash)
-    from collective.daemon.object_stores import open_bucket  # its library is of use to these nodes alone
-
     bucket = await asyncio.to_thread(
         open_bucket, home, settings.name, address, ca_key_hash, settings.storage_path, clock
     )

@@ -9,6 +9,8 @@ from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
 from typing import Any, Self, get_type_hints
 
+lazy from pydantic import TypeAdapter  # not needed by commands that only read
+
 from collective.health.alerts import AlertState
 
 FORMAT = 1  # docs/protocol/database.md
@@ -103,8 +105,6 @@ class HealthHistory:
     @classmethod
     def read(cls, document: Mapping[str, Any]) -> Self:
         """Raises: ValueError, TypeError, AttributeError, KeyError (not what `to_document` gave)."""
-        from pydantic import TypeAdapter  # not needed by commands that only read
-
         if (found := document.get("format", FORMAT)) != FORMAT:
             raise ValueError(f"format {found}")
         figures = {

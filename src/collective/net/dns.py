@@ -8,6 +8,10 @@ Hosts are looked up (A, AAAA, /etc/hosts) by the home that dials them. Source: R
 
 import asyncio
 
+lazy from dns.exception import DNSException  # seldom needed, and a fifteenth of a coordinator's start
+lazy from dns.rdtypes.IN.SRV import SRV
+lazy from dns.resolver import Resolver
+
 from collective.core.errors import Misconfigured
 from collective.net.endpoints import DEFAULT_PORT, parse_host_port
 
@@ -23,11 +27,6 @@ async def places_in_dns(domain: str) -> list[str]:
 
 
 def _look_up(domain: str) -> list[str]:
-    # few homes are looked for by DNS, and loading it is a fifteenth of a coordinator's start
-    from dns.exception import DNSException
-    from dns.rdtypes.IN.SRV import SRV
-    from dns.resolver import Resolver
-
     try:
         resolver = Resolver()  # made anew each time: another network has other servers
         resolver.timeout = TIMEOUT_SECONDS

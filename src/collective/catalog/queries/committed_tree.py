@@ -10,6 +10,7 @@ from collections.abc import Mapping, Sequence
 from itertools import repeat
 from shlex import quote
 from typing import TYPE_CHECKING, Any
+lazy from difflib import get_close_matches  # it takes a millisecond
 
 from collective.catalog.database.damage import DAMAGED_FILE
 from collective.catalog.models import DataStore, Inline, Node, VersionReference, content_in, leading_folder, path_text
@@ -72,8 +73,6 @@ class CommittedTree:
                     f"to bring it back: collective datastore delete {quote(deleted)} --undo;"
                     f" for a new one: collective datastore create {quote(deleted)}",
                 )
-        from difflib import get_close_matches  # imported late: it takes a millisecond
-
         shown_path = path_text(path)
         visible = [store for store in self._stores if owner in (None, store.owner) and not store.is_deleted]
         known = [path_text(store.path) for store in visible]

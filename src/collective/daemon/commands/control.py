@@ -18,6 +18,8 @@ from collective.daemon.coordinator_calls import CoordinatorCalls, over_socket
 from collective.daemon.home_folder import HomeFolder
 from collective.daemon.runtime import SystemClock
 from collective.wire import control_pb2, feed_pb2
+lazy from collective.daemon.commands.own_handlers import open_own_handlers
+lazy from collective.daemon.coordinator_search import open_remote_control
 
 START_SECONDS = 30.0  # how long a starting coordinator may take to answer
 POLL_SECONDS = 0.5
@@ -32,8 +34,6 @@ async def open_control(home: HomeFolder, *, need_running: bool = False) -> Async
     """
     clock = SystemClock()
     if name := home.client_name:
-        from collective.daemon.coordinator_search import open_remote_control
-
         async with open_remote_control(home, name, clock) as remote:
             yield remote
         return
@@ -73,8 +73,6 @@ async def open_control(home: HomeFolder, *, need_running: bool = False) -> Async
         if need_running:
             raise Unreachable(f"no coordinator is running for the home {home.path}", f"start it: {home.start_line}")
         # everything that a coordinator is made of: loaded only where none runs, it takes most of a second
-        from collective.daemon.commands.own_handlers import open_own_handlers
-
         async with open_own_handlers(home, clock) as handlers:
             yield handlers
 

@@ -21,6 +21,7 @@ from collective.health.alerts import AlertState, DueAlerts
 from collective.health.expected_absence import COPIES_AWAY
 from collective.health.finding import headline
 from collective.health.history import HealthHistory
+lazy from collective.daemon.alert_senders import alert_senders
 
 if TYPE_CHECKING:
     from collective.daemon.alert_senders import AlertSender
@@ -37,8 +38,6 @@ def configured_senders(config: AlertsSection) -> list[AlertSender]:
     """The configured ways of sending. Their modules are loaded only when needed: they take 10 ms and 1 MB."""
     if config.email is None and not config.webhooks:
         return []
-    from collective.daemon.alert_senders import alert_senders
-
     return list(alert_senders(config))
 
 

@@ -42,6 +42,9 @@ from collective.transfer.writes.number_stock import NumberStock
 from collective.transfer.writes.outbox_sender import OutboxSender
 from collective.transfer.writes.reservation_service import ReservationService, reservation_handlers
 from collective.transfer.writes.upload_service import UploadService
+lazy from collective.chunks.bucket import is_held_by  # their library is of use to these homes alone
+lazy from collective.chunks.object_client import ObjectClient
+lazy from collective.daemon.object_stores import objects_at
 
 REST_SECONDS = 0.25  # between two rounds
 SPACE_SECONDS = 3.0  # maximum age of the free-space figure for a mount that has data to store
@@ -123,10 +126,6 @@ def _bucket_pages(context: HomeContext) -> PageBackup | None:
     url, nodes = context.settings.storage_path, context.nodes
     if not context.settings.storage_bytes or not bucket_of(url)[0]:
         return None
-    from collective.chunks.bucket import is_held_by  # their library is of use to these homes alone
-    from collective.chunks.object_client import ObjectClient
-    from collective.daemon.object_stores import objects_at
-
     index = context.home.path / f"{EMBEDDED_NODE}.bucket"
     return PageBackup(
         context.catalog,

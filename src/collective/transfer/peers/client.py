@@ -12,7 +12,6 @@ import contextlib
 from collections.abc import AsyncGenerator, Callable, Sequence
 from dataclasses import dataclass, field
 from functools import cached_property, partial
-from typing import TYPE_CHECKING
 
 from google.protobuf.message import Message
 
@@ -30,9 +29,9 @@ from collective.transfer.peers.connection_pool import ConnectionPool
 from collective.transfer.peers.directory import PeerDirectory
 from collective.transfer.peers.nat_traversal import INDIRECT_KINDS, is_indirect
 from collective.wire import control_pb2, feed_pb2
+lazy from collective.net.rpc.client import Channels  # gRPC takes 20 MB, and most mounts never need it
 
-if TYPE_CHECKING:
-    from collective.net.rpc.client import Channels
+type OpenChannels = Callable[[], Channels]  # an alias: `dataclass` would evaluate the annotation, and so load gRPC
 
 LISTENS_EVERYWHERE = tuple(join_host_port(host, 0).removesuffix("0") for host in EVERYWHERE)
 SMALL_BYTES = 64 * KIB  # what is larger goes over a connection of its own: small calls would wait behind it
@@ -47,7 +46,7 @@ SERVICE = "/collective.v1.Federation/"
 class PeerCalls:
     """Every call to another member's coordinator."""
 
-    open_channels: Callable[[], Channels]
+    open_channels: OpenChannels
     peer_directory: PeerDirectory
     paths: PathTable
     connections: ConnectionPool
@@ -240,8 +239,6 @@ def open_peer_calls(dial: Dialer, peer_directory: PeerDirectory, connections: Co
     """As the component that dials."""
 
     def open_channels() -> Channels:
-        from collective.net.rpc.client import Channels  # gRPC takes 20 MB, and most mounts never need it
-
         return Channels(dial.credentials, dial.trust, dial.paths.connector)
 
     return PeerCalls(open_channels, peer_directory, dial.paths, connections)
