@@ -10,6 +10,7 @@ for module, without in (
     ("collective.cli.names", "collective.catalog collective.chunks cryptography grpc"),
     ("collective.cli.node", "collective.admission collective.catalog collective.daemon.config dns grpc zeroconf"),
     ("collective.daemon.mount.process", "collective.admission collective.daemon.config dns grpc rich zeroconf"),
+    ("collective.daemon.mount.process", "pydantic"),
     ("collective.cli.files", "collective.admission collective.daemon.config dns rich zeroconf"),
 ):
     importlib.import_module(module)

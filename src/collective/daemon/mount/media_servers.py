@@ -23,10 +23,12 @@ from collective.core.errors import CollectiveError, Refused
 from collective.core.mount_table import real_directory
 from collective.core.observe import Observer
 from collective.core.tasks import is_set_within
-from collective.daemon.config_notify import MediaServerConfig
-from collective.daemon.web_requests import call_web, read_secret
 from collective.mount import MountSettings
 from collective.mount.merged.origins import MergedPath, Origins
+lazy from collective.daemon.config_notify import MediaServerConfig  # 10 MB that a mount without media servers saves
+lazy from collective.daemon.web_requests import call_web, read_secret
+
+type Servers = Sequence[MediaServerConfig]  # an alias: `dataclass` would evaluate the annotation, and so load it
 
 QUIET_SECONDS = 5.0
 MOST_SECONDS = 60.0
@@ -40,7 +42,7 @@ NO_TEXT = re.compile("[\ud800-\udfff]")  # what `os.fsdecode` makes of bytes tha
 class MediaServers:
     """Those of one mount. `open_reader`: the library's names, for a thread of its own."""
 
-    servers: Sequence[MediaServerConfig]
+    servers: Servers
     settings: MountSettings
     open_reader: Callable[[], Reader]
     observer: Observer
