@@ -98,7 +98,8 @@ def test_both_homes_say_what_a_removal_leaves(federation: Federation, tmp_path: 
     )
     wait_for(lambda: "this home was removed" in bob.run("status").out, "bob's status to say so")
     assert "nothing changes at other homes" in bob.ok("datastore", "revoke", "/bobs", "alice@media.collective").err
-    assert "kept here alone: this home was removed" in bob.run("put", tmp_path / "film", "/far/new").err
+    said = bob.run("put", tmp_path / "film", "/far/new").err  # alice's refusal may arrive before the command ends
+    assert "kept here alone: this home was removed" in said or "was removed from the federation" in said
     refused = bob.run("get", "/far/film", tmp_path / "got")
     assert (refused.code, "was removed" in refused.err) == (1, True)
 
