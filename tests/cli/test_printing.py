@@ -185,3 +185,13 @@ def test_ctrl_c_during_the_first_imports_ends_quietly(tmp_path: Path) -> None:
     environment = os.environ | {"PYTHONPATH": str(COMMANDS.parents[1])}
     done = subprocess.run(words, cwd=tmp_path, env=environment, capture_output=True, check=False)
     assert (done.returncode, done.stderr) == (130, b"")
+
+
+def test_a_closed_pipe_ends_an_unbuffered_command_silently() -> None:
+    reading, writing = os.pipe()
+    os.close(reading)
+    command = [sys.executable, "-m", "collective.cli.main", "completion", "bash"]
+    environment = os.environ | {"PYTHONUNBUFFERED": "1"}
+    done = subprocess.run(command, env=environment, stdout=writing, stderr=subprocess.PIPE, check=False)
+    os.close(writing)
+    assert (done.returncode, done.stderr) == (1, b"")

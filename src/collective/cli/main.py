@@ -99,6 +99,7 @@ def main(arguments: Sequence[str] | None = None) -> None:
         if isinstance(stream, io.TextIOWrapper) and stream.encoding.lower() != "utf-8":
             stream.reconfigure(errors="backslashreplace")  # names may have letters that this terminal cannot show
     words = sys.argv[1:] if arguments is None else arguments
+    output = sys.stdout  # click replaces it after a broken pipe
     try:
         collective.main(args=[*option_words(words)], prog_name="collective", standalone_mode=False)
     except click.ClickException as error:
@@ -107,6 +108,12 @@ def main(arguments: Sequence[str] | None = None) -> None:
     except KeyboardInterrupt, click.Abort:
         say("interrupted", err=True)
         _leave(130)
+    except SystemExit:  # also after a broken pipe, which click catches; what was not written is still in the buffer
+        try:
+            output.flush()
+        except BrokenPipeError:
+            _discard_output()
+        raise
     except BrokenPipeError:
         _discard_output()
         _leave(1)
