@@ -9,7 +9,7 @@ import subprocess
 import sys
 from collections.abc import Callable, Iterator
 from pathlib import Path
-from unittest.mock import Mock
+from unittest.mock import Mock, patch
 
 import pytest
 from support import fork_server
@@ -320,4 +320,12 @@ async def test_a_damaged_folder_costs_only_its_chunks(tmp_path: Path, make_chunk
     store.look()
     assert store.has(lost.id)
     assert not store.status().disk_errors
+    await store.close()
+
+
+async def test_a_folder_with_a_damaged_inode_does_not_keep_the_store_from_opening(tmp_path: Path) -> None:
+    await ChunkStore.open(tmp_path, capacity_bytes=1 << 30).close()
+    with unreadable(tmp_path / "quarantine"), patch("os.mkdir", side_effect=OSError(errno.EIO, "bad inode")):
+        store = ChunkStore.open(tmp_path, capacity_bytes=1 << 30)
+    assert store.status().free_bytes
     await store.close()

@@ -56,7 +56,7 @@ def test_get_catches_up_unless_the_coordinator_is_suspended(
     control = Mock(call=AsyncMock(return_value=control_pb2.CatchUpReply(behind=["alice"])))
     monkeypatch.setattr("collective.core.processes._stat_fields", lambda pid: ["T" if is_suspended else "S"])
     monkeypatch.setattr(files, "over_socket", lambda path: nullcontext(control))
-    monkeypatch.setattr(files, "current_home", Mock)
+    monkeypatch.setattr(files, "current_home", lambda: Mock(socket=Path(__file__)))  # any file that exists
     monkeypatch.setattr(files, "flush_mounts", Mock(side_effect=SystemExit))
     output = CliRunner().invoke(files.get, "/a/b -", catch_exceptions=False).output
     assert ("may still lack changes of alice" in output) != is_suspended

@@ -124,3 +124,9 @@ def test_modules_that_texts_name_exist() -> None:
 def test_a_walk_through_the_code_fits_in_one_head(walk: str) -> None:
     section = (TOP / "ARCHITECTURE.md").read_text().split(f"## {walk}\n")[1].split("\n## ")[0]
     assert 5 < len(modules_named_in(section)) <= 15
+
+
+def test_no_module_takes_an_unreadable_file_for_a_missing_one() -> None:
+    """These methods of `Path` hide every error; `core.file_lookup` has functions that do not."""
+    hiding = re.compile(r"\.(exists|is_dir|is_file)\(\)")
+    assert [path.name for path in MODULES if hiding.search(path.read_text())] == []

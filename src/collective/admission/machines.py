@@ -8,6 +8,7 @@ from collective.admission.member_keys import COMPONENTS
 from collective.catalog import Reader
 from collective.catalog.enrolments import enrolled_keys
 from collective.core.errors import CollectiveError
+from collective.core.file_lookup import glob
 from collective.identity import load_certificate, read_identity
 from collective.identity.renewal import AUTHORITIES
 from collective.identity.trust import certified_key_hash, key_hash
@@ -28,7 +29,7 @@ def machine_keys(reader: Reader, identity_directory: Path) -> list[feed_pb2.Mach
 
 def certified_by_hand(identity_directory: Path, own_domain: str) -> Iterator[tuple[str, bytes]]:
     """Name and key hash of each machine whose certificate lies in the identity folder, revoked or not."""
-    for path in identity_directory.glob("[!.]*.crt"):
+    for path in glob(identity_directory, "[!.]*.crt"):
         if path.stem in OWN_NAMES:
             continue
         with suppress(CollectiveError):  # not a machine's certificate

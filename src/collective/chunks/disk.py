@@ -40,7 +40,7 @@ from collective.chunks.quarantine import Quarantine
 from collective.core.disk_errors import DAMAGE_ERRNOS, disk_error
 from collective.core.errors import CollectiveError, Misconfigured
 from collective.core.file_locks import is_locked, try_lock
-from collective.core.file_lookup import exists
+from collective.core.file_lookup import exists, glob, is_dir
 from collective.core.layout import CHUNK_ID_BYTES, MAX_ENCRYPTED_CHUNK_BYTES
 from collective.core.pools import Branch, available_bytes, branches_of
 from collective.core.whole_files import sync_folder, text_or_empty
@@ -124,7 +124,7 @@ class Disk:
         self._disks_changed()
         for branch in filter(self._is_unmounted, self._branches):
             with contextlib.suppress(OSError):
-                if any(branch.folder.glob("chunks/*/*-*[0-9]")):  # in use as a plain folder: its fstab line is stale
+                if any(glob(branch.folder, "chunks/*/*-*[0-9]")):  # in use as a plain folder: its fstab line is stale
                     self._branch_mount_points.discard(branch.root)
         try:
             self._make_folders()
@@ -132,7 +132,7 @@ class Disk:
             if self.is_local or error.errno != errno.ENOSPC:  # a full pool is still read
                 raise
         for left in self.temporary.glob("*"):
-            if _OF_CHUNK.match(left.name) and not left.is_dir():  # the user may have had a tmp/ here
+            if _OF_CHUNK.match(left.name) and not is_dir(left):  # the user may have had a tmp/ here
                 left.unlink()
         self.leave_probe(b"")  # while there is room for it
         self._ctimes = {folder: self._ctime(folder) for folder in self._ctimes}  # the store lists them all next
@@ -186,7 +186,7 @@ class Disk:
         self._branches = branches_of(self.directory)
         self._branch_mount_points |= {branch.root for branch in self._branches if os.path.ismount(branch.root)}
         with contextlib.suppress(OSError):  # a write reports it
-            if not all((place / "heads").is_dir() for place in (self.directory, *self._branch_folders())):
+            if not all(is_dir(place / "heads") for place in (self.directory, *self._branch_folders())):
                 self._make_folders()
         with contextlib.suppress(OSError):
             size_blocks = os.statvfs(self.directory).f_blocks
@@ -438,7 +438,7 @@ def _leave_probe(place: Path, name: bytes) -> bool:
     """The last probe is renamed, which a full disk allows."""
     probe = place / f"{PROBE}{name.hex()}"
     try:
-        if last := next(place.glob(f"{PROBE}*"), None):
+        if last := next(glob(place, f"{PROBE}*"), None):
             last.rename(probe)
         else:
             probe.touch(0o600)
@@ -449,7 +449,7 @@ def _leave_probe(place: Path, name: bytes) -> bool:
 
 def _make_on_all_branches(folder: Path) -> None:
     """Make a folder. A path-preserving pool would confine it to one of the disks that have its parent."""
-    if not folder.is_dir():
+    if not is_dir(folder):
         _make_on_all_branches(folder.parent)
         for branch in branches_of(folder.parent):
             if branch.needs_folders:
@@ -469,7 +469,7 @@ def _make_subfolders(place: Path) -> None:
 def _may_be_folder(path: Path) -> bool:
     """True also for a damaged inode, which cannot be replaced. Raises: OSError."""
     try:
-        return path.is_dir()
+        return is_dir(path)
     except OSError as error:
         if error.errno not in DAMAGE_ERRNOS:
             raise

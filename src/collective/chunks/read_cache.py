@@ -29,6 +29,7 @@ from collective.chunks.chunk_file import (
 )
 from collective.chunks.encryption import HASH_BYTES, cipher_of, decrypt_segments
 from collective.core.errors import Corrupt
+from collective.core.file_lookup import exists
 from collective.core.layout import ENCRYPTED_SEGMENT_BYTES, SEGMENT_BYTES, encrypted_size
 
 NEW, KEPT, EDGES, PAGES = "new", "kept", "edges", "pages"
@@ -64,7 +65,7 @@ class CachedRun:
 
 def write_tag(folder: Path) -> None:
     """Mark the folder as a cache, unless it is marked. Raises: OSError."""
-    if not (folder / TAG).exists():
+    if not exists(folder / TAG):
         (folder / TAG).write_text(TAG_TEXT)
 
 
@@ -107,7 +108,7 @@ class ReadCache:
         size = encrypted_size(run.size_bytes)
         paths = {area: self._path(area, run.chunk_id, size) for area in CHUNK_AREAS}
         fresh = KEPT if self._keeps else EDGES if run.is_edge else NEW
-        path = next((path for path in paths.values() if path.exists()), paths[fresh])
+        path = next((path for path in paths.values() if exists(path)), paths[fresh])
         with self._writing(path) as file:
             before = os.fstat(file)
             if before.st_size != size + trailer_bytes(size):
@@ -122,7 +123,7 @@ class ReadCache:
     @contextmanager
     def _writing(self, path: Path) -> Iterator[int]:
         """The descriptor of a file that is made if need be, and counts as used afterwards."""
-        if not path.parent.exists():
+        if not exists(path.parent):
             path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
         file = os.open(path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
         try:

@@ -15,6 +15,7 @@ from click.core import ParameterSource
 from collective.cli.printing import note
 from collective.core.address import path_and_owner
 from collective.core.errors import CollectiveError, Refused
+from collective.core.file_lookup import is_dir
 from collective.core.pasted import as_typed
 from collective.core.printable import printable
 from collective.core.sizes import format_size
@@ -62,7 +63,7 @@ def current_folder() -> HomeFolder:
     root = context.find_root().obj
     home = HomeFolder((Path(os.path.expanduser(root)) if root is not None else default_home()).absolute())
     may_warn = os.geteuid() == 0 and sys.stderr.isatty() and "foreign_home" not in context.meta
-    if may_warn and home.path.is_dir() and (owner := home.path.stat().st_uid):
+    if may_warn and is_dir(home.path) and (owner := home.path.stat().st_uid):
         context.meta["foreign_home"] = True  # a command may ask for its home several times
         note(f"this home belongs to another user, who may not use files that root makes in it: sudo -u '#{owner}' …")
     return home

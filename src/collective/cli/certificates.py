@@ -8,6 +8,7 @@ import click
 
 from collective.cli.arguments import current_home
 from collective.cli.printing import json_option, print_result, say, say_lines
+from collective.core.file_lookup import exists
 from collective.daemon.runtime import SystemClock
 from collective.identity import ComponentKind
 from collective.identity.ca_files import (
@@ -81,7 +82,7 @@ def sign_member_command(member: str, csr: Path | None, root_directory: Path | No
     They are written as alice-ca.crt and alice-cert.crt, with their keys.
     """
     if root_directory is None:
-        root_directory = out if (out / "root-ca.crt").exists() else Path(".")
+        root_directory = out if exists(out / "root-ca.crt") else Path(".")
     made = sign_member(out, root_directory, member, SystemClock().wall(), csr)
     _print_written(made, [], member=made[0].subject)
     if csr is None:
@@ -127,7 +128,7 @@ def sign_component_command(
         raise click.UsageError("--admin is for a new client (--type client)")
     if authority is None:
         own = current_home().identity
-        authority = own if (own / "member-ca.key").exists() else Path(".")
+        authority = own if exists(own / "member-ca.key") else Path(".")
     directory = authority if out is None else out
     now = SystemClock().wall()
     if renew:

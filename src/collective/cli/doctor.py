@@ -11,6 +11,7 @@ from collective.cli.calls import call, read_status
 from collective.cli.printing import json_option, print_result, say
 from collective.core.clock import SKEW_HINT
 from collective.core.errors import CollectiveError
+from collective.core.file_lookup import glob
 from collective.core.sizes import format_span
 from collective.daemon.home import Home
 from collective.daemon.home_folder import EMBEDDED_NODE
@@ -87,7 +88,7 @@ def _run_checks(home: Home) -> list[Check]:
 
 def _has_own_disk(home: Home) -> bool:
     """Whether the coordinator's own node has run on a disk, and was not revoked since."""
-    if not any(home.path.glob(f"{EMBEDDED_NODE}.disk")):  # what the node remembers of its disk
+    if not any(glob(home.path, f"{EMBEDDED_NODE}.disk")):  # what the node remembers of its disk
         return False
     try:
         with home.reading() as reader:

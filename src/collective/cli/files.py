@@ -17,6 +17,7 @@ from collective.cli.printing import fields_of, json_option, note, print_error, p
 from collective.cli.times import at_option, note_what_is_gone
 from collective.core.address import path_and_owner
 from collective.core.errors import MOVED, CollectiveError, Refused, Unreachable
+from collective.core.file_lookup import exists
 from collective.core.printable import printable
 from collective.core.processes import is_suspended
 from collective.core.sizes import format_count, format_size
@@ -299,7 +300,7 @@ def get(address: str, destination: str, at: float | None, exact: bool, quiet: bo
 
 async def _catch_up(home: HomeFolder, path: bytes, owner: str) -> Sequence[str]:
     """The owners whose changes have not arrived in time. `get` also works without a coordinator, or an older one."""
-    if home.socket.exists() and not is_suspended(home.listening_process()):
+    if exists(home.socket) and not is_suspended(home.listening_process()):
         with suppress(CollectiveError):
             async with over_socket(home.socket) as control:
                 if control is not None:

@@ -13,6 +13,7 @@ from collective.cli.calls import call
 from collective.cli.printing import json_option, note, print_result, say, say_lines, wants_json
 from collective.cli.times import shown_minute
 from collective.core.errors import Misconfigured, Refused
+from collective.core.file_lookup import exists
 from collective.core.printable import exact_text
 from collective.core.sizes import parse_duration
 from collective.identity import load_certificate, shown_fingerprint
@@ -84,7 +85,7 @@ def create(
     if any(feed_pb2.DELETE in grant.rights and grant.path not in writable for grant in request.grants):
         note("removing needs WRITE too: --datastores PATH:write+delete")
     root = shown_fingerprint(load_certificate(home.identity / "root-ca.crt"))
-    if not home.client_name and not home.socket.exists():
+    if not home.client_name and not exists(home.socket):
         note(f"it can be used while this home's coordinator runs, and none does: {home.start_line}")
     given = "; ".join(grant_words(request.grants)) or "nothing yet"
     homes = request.for_domain or ("one home" if max_uses == 1 else f"{max_uses} homes")

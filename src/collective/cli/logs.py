@@ -9,6 +9,7 @@ from collective.cli.arguments import current_folder
 from collective.cli.printing import json_option, note, print_json, say, wants_json
 from collective.core.clock import CLOCK_STEP_SECONDS
 from collective.core.errors import Misconfigured
+from collective.core.file_lookup import is_dir
 from collective.core.moments import parse_since
 from collective.daemon.log_files import LEVELS, PROCESSES, TIME_FORMAT, LogLine, LogTail
 from collective.daemon.runtime import SystemClock
@@ -45,7 +46,7 @@ def logs(
     With --json each event is an object on a line of its own.
     """
     home = current_folder()
-    if not home.path.is_dir():
+    if not is_dir(home.path):
         raise Misconfigured(f"there is no home at {home.path}", "name it with --home")
     tails = [LogTail(home.path / f"{process}.log", process) for process in dict.fromkeys(processes or PROCESSES)]
     earliest = since and time.strftime(TIME_FORMAT, time.gmtime(parse_since(since, SystemClock().wall())))

@@ -8,6 +8,7 @@ from collective.cli.printing import json_option, print_result, say, say_lines
 from collective.cli.report_text import describe_peer
 from collective.core.address import member_identity
 from collective.core.errors import Refused
+from collective.core.file_lookup import exists
 from collective.core.unsent_count import format_unsent
 from collective.daemon.unsent_changes import count_unsent
 from collective.mount.journal.directory import unreadable_notes
@@ -24,7 +25,7 @@ def members() -> None:
     home = current_home()
     with home.reading() as reader:
         known = reader.members()
-    peers = read_status(home)["peers"] if home.socket.exists() else []  # only a running coordinator knows their state
+    peers = read_status(home)["peers"] if exists(home.socket) else []  # only a running coordinator knows their state
     seen = {peer["member"]: peer for peer in peers}
     rows, lines = [], []
     for member in known:

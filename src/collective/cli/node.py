@@ -26,6 +26,7 @@ from collective.cli.arguments import (
 from collective.cli.lazy import LazyGroup
 from collective.cli.printing import note
 from collective.core.errors import Misconfigured
+from collective.core.file_lookup import exists, glob
 from collective.core.sizes import parse_size
 from collective.daemon.home_folder import EMBEDDED_NODE, HomeFolder, storage_place
 from collective.daemon.node import NodeSettings, run_node
@@ -194,7 +195,7 @@ def _with_configuration(
 
 def _default_name(home: HomeFolder) -> str:
     """The name of the certificate and key that were copied here, if there is just one pair; else the default name."""
-    names = {path.stem for path in home.identity.glob("[!.]*.key") if path.with_suffix(".crt").exists()}
+    names = {path.stem for path in glob(home.identity, "[!.]*.key") if exists(path.with_suffix(".crt"))}
     return names.pop() if len(names) == 1 else EMBEDDED_NODE
 
 
@@ -205,7 +206,7 @@ def _check_enrolled(home: HomeFolder, name: str, enrolled_as: str) -> None:
             f"{name} is enrolled as a client, which stores nothing",
             "enrol this machine as a node too. At the coordinator: collective enroll token --as NAME --type node",
         )
-    if (home.identity / f"{name}.crt").exists():
+    if exists(home.identity / f"{name}.crt"):
         return
     if enrolled_as:
         raise Misconfigured(

@@ -18,6 +18,7 @@ from collective.cli.report_text import (
     transfer_line,
 )
 from collective.core.errors import NotFound, Refused, Unreachable
+from collective.core.file_lookup import glob
 from collective.core.printable import exact_text
 from collective.core.sizes import format_count, format_size
 from collective.daemon.home_folder import EMBEDDED_NODE
@@ -43,7 +44,7 @@ def scrub() -> None:
     They read and verify all their chunks. A round that is under way ends first. `health -v` shows the progress.
     """
     home = current_folder()
-    if not (nodes := sorted(note.stem for note in home.path.glob("*.disk"))):
+    if not (nodes := sorted(note.stem for note in glob(home.path, "*.disk"))):
         raise NotFound(f"no storage node with a disk runs from {home.path}", "type this on the node's machine")
     for name in nodes:
         (home.path / f"{name}.checked").unlink(missing_ok=True)

@@ -11,6 +11,7 @@ from pathlib import Path
 from collective.core.backoff import Backoff
 from collective.core.clock import Clock
 from collective.core.disk_errors import THREADS_HINT
+from collective.core.file_lookup import exists
 from collective.core.full_seconds import up_to
 from collective.core.observe import Observer
 from collective.core.processes import continue_line, is_suspended
@@ -65,7 +66,7 @@ class NodeChild:
 
     async def _run_one(self) -> int:
         """Its exit code."""
-        since = self._log_path.stat().st_size if self._log_path.exists() else 0
+        since = self._log_path.stat().st_size if exists(self._log_path) else 0
         # its stdout has only the line `ready`, without a time; the event `node.ready` says the same
         process = await start_process(self._arguments, self._log_path, stdin=PIPE, stdout=DEVNULL)
         self.pid = process.pid

@@ -6,7 +6,6 @@ import json
 import os
 import re
 import shutil
-import stat
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
@@ -18,7 +17,7 @@ from collective.catalog import Catalog, FolderHeadKeeper, Reader, set_temporary_
 from collective.core.clock import Clock
 from collective.core.disk_errors import disk_error
 from collective.core.errors import Misconfigured
-from collective.core.file_lookup import exists, list_folder, read_text
+from collective.core.file_lookup import exists, is_dir, is_file, list_folder, read_text
 from collective.core.observe import SILENT, Observer
 from collective.core.whole_files import replace_file, sync_folder, text_or_empty
 from collective.daemon.home_folder import (
@@ -102,7 +101,7 @@ class Home(HomeFolder):
             noted = "" if self.config_file else read_text(note)
         for path in [Path(noted), self.config_path] if noted else [self.config_path]:
             with _reading(path), contextlib.suppress(PermissionError, FileNotFoundError):
-                if _is_file(path) and any(key in path.read_bytes() for key in keys):  # a pipe is read only once
+                if is_file(path) and any(key in path.read_bytes() for key in keys):  # a pipe is read only once
                     yield Home(self.path, path).config()
 
     def storage_path(self, named: str = "") -> str:
@@ -141,7 +140,7 @@ class Home(HomeFolder):
                 shutil.rmtree(unfinished.path, ignore_errors=True)
                 ensure_private_directory(unfinished.path)
                 ensure_private_directory(unfinished.identity)
-                for path in filter(_is_file, list_folder(self.identity)):
+                for path in filter(is_file, list_folder(self.identity)):
                     replace_file(unfinished.identity / path.name, path.read_bytes(), path.stat().st_mode & 0o777)
                 yield unfinished
                 self._note_additions()
@@ -164,7 +163,7 @@ class Home(HomeFolder):
 
     def _note_additions(self) -> None:
         """List the files that `_move_into_place` adds to this folder, with their times of modification."""
-        files = {path.relative_to(self.unfinished): path for path in _tree(self.unfinished) if _is_file(path)}
+        files = {path.relative_to(self.unfinished): path for path in _tree(self.unfinished) if is_file(path)}
         added = {str(name): path.stat().st_mtime_ns for name, path in files.items() if not exists(self.path / name)}
         added.pop("identity/member-ca.key", None)  # a later request to join may have it admitted
         replace_file(self.unfinished / ADDITIONS, json.dumps(added).encode())
@@ -437,10 +436,6 @@ def _reading(path: Path) -> Iterator[None]:
         raise disk_error(error, f"{path} cannot be read") from error
 
 
-def _is_file(path: Path) -> bool:
-    return exists(path) and stat.S_ISREG(path.stat().st_mode)
-
-
 def _tree(top: Path) -> Iterator[Path]:
     """All below a path, then the path itself. Raises: OSError."""
     for path in list_folder(top):
@@ -451,8 +446,8 @@ def _tree(top: Path) -> Iterator[Path]:
 def _sync_tree(top: Path) -> None:
     """File by file: `os.sync` would wait for every disk of the machine, also for one that hangs. Raises: OSError."""
     for path in _tree(top):
-        if _is_file(path):
+        if is_file(path):
             with path.open("rb") as file:
                 os.fsync(file.fileno())
-        elif path.is_dir():
+        elif is_dir(path):
             sync_folder(path)

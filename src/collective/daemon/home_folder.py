@@ -18,7 +18,7 @@ from collective.core.disk_errors import disk_error, replace_failure
 from collective.core.disk_threads import unless_hung
 from collective.core.errors import Conflict, Misconfigured
 from collective.core.file_locks import is_locked, try_lock
-from collective.core.file_lookup import exists
+from collective.core.file_lookup import exists, glob, is_dir
 from collective.core.mount_table import MOUNT_TABLE, find_mount, read_mount_table
 from collective.core.processes import continue_line, is_suspended, process_start
 from collective.core.schema import SCHEMA_VERSION, has_older_schema
@@ -266,7 +266,7 @@ class HomeFolder:
             if (old := HomeFolder(self.stolen)).is_made:
                 hint = "`collective recover --stolen` is not finished here: repeat it, unless it was refused for good;"
                 hint += f" then the old home runs with: {old.command_line} coordinator --federation"
-            elif self.joining.exists():
+            elif exists(self.joining):
                 raise Misconfigured(
                     f"{self.path} has not finished joining: its request waits for the home that admits members",
                     "leave `collective federation join` running; if it has ended, type the same line again",
@@ -282,7 +282,7 @@ class HomeFolder:
 
     def _note_of_a_mount(self) -> _LockNote | None:
         with contextlib.suppress(OSError):
-            return next(filter(None, map(_live_note, self.mounts.glob("*.lock"))), None)
+            return next(filter(None, map(_live_note, glob(self.mounts, "*.lock"))), None)
         return None
 
     def check_no_other_path(self) -> None:
@@ -303,7 +303,7 @@ class HomeFolder:
     @contextlib.contextmanager
     def locked(self, wait_seconds: float = LOCK_WAIT_SECONDS) -> Iterator[None]:
         """Hold the home for writing its feeds. Raises: Conflict while another process does."""
-        if not self.path.is_dir():
+        if not is_dir(self.path):
             self.check()
         self.check_no_other_path()
         try:
@@ -327,7 +327,7 @@ class HomeFolder:
                     )
                 time.sleep(LOCK_POLL_SECONDS)
             # the command that made it may have been killed before its last step; a user's own files stay
-            if self.is_made and all(path.name in ("identity", ADDITIONS) for path in self.unfinished.glob("*")):
+            if self.is_made and all(path.name in ("identity", ADDITIONS) for path in glob(self.unfinished, "*")):
                 shutil.rmtree(self.unfinished, ignore_errors=True)
             yield
         finally:
@@ -378,7 +378,7 @@ class HomeFolder:
         """(the records of running mounts, the mount points of ended ones by their record's file)."""
         rows, ended, records = [], {}, []
         with contextlib.suppress(OSError):  # `unreadable_journals` reports it
-            records = sorted(self.mounts.glob("*.json"))
+            records = sorted(glob(self.mounts, "*.json"))
         for record in records:
             with contextlib.suppress(OSError, ValueError, KeyError):
                 if not (text := record.read_text().strip("\0")):  # of a mount that a power cut ended

@@ -302,7 +302,7 @@ async def enrol(home: Home, code: KnownCode, *, displaces: bool = False) -> Peer
         enrolment = (await code.redeem(join)).enrolment
     except Refused as error:
         name = offer.terms.component.name
-        if not (home.identity / f"{name}.crt").exists():
+        if not exists(home.identity / f"{name}.crt"):
             raise
         raise Refused(
             f"{error.message}, and {home.path} is enrolled as {name} already",

@@ -16,6 +16,7 @@ from collective.catalog.state.integrity import check_database
 from collective.core.disk_errors import HUNG_HINT, INODES_HINT, lacks_inodes
 from collective.core.disk_threads import unless_hung
 from collective.core.errors import CollectiveError
+from collective.core.file_lookup import exists, glob, is_dir
 from collective.core.mount_table import find_mount, mount_around
 from collective.core.pools import available_bytes, branches_of
 from collective.core.sizes import format_size
@@ -51,7 +52,7 @@ def check_machine(home: Home, storage_paths: Iterable[str], now: float) -> Itera
     yield from _read_ahead(home)
     yield from _certificates(home, now)
     yield _disk(home.path, holds_database=True)
-    if home.database.exists():
+    if exists(home.database):
         yield _database(home)
     if home.start_line.endswith(CONTAINER_START_LINE) and not in_container():
         return  # the paths of its storage are those inside
@@ -98,7 +99,7 @@ def _read_ahead(home: Home) -> Iterator[Check]:
             )
             continue
         knob = BACKING_DEVICES / entry.device / "read_ahead_kb"
-        size = int(knob.read_text()) if knob.exists() else 0
+        size = int(knob.read_text()) if exists(knob) else 0
         if size >= READ_AHEAD_KIB:
             yield Check("read-ahead", "ok", f"{directory}: {size} KiB at a time")
         else:
@@ -108,9 +109,9 @@ def _read_ahead(home: Home) -> Iterator[Check]:
 
 def _certificates(home: Home, now: float) -> Iterator[Check]:
     skipped = {"signing.crt"}  # its dates do not count
-    if (home.identity / CURRENT_ROOT).exists():
+    if exists(home.identity / CURRENT_ROOT):
         skipped.add(FIRST_ROOT)
-    for path in sorted(home.identity.glob("[!.]*.crt")):  # a Mac keeps attributes in ._NAME
+    for path in sorted(glob(home.identity, "[!.]*.crt")):  # a Mac keeps attributes in ._NAME
         if path.name in skipped:
             continue
         try:
@@ -146,7 +147,7 @@ def _database(home: Home) -> Check:
 
 
 def _disk(path: Path, *, holds_database: bool) -> Check:
-    if not path.is_dir():
+    if not is_dir(path):
         return Check("disk", "error", f"{path} is not there", "is the disk mounted?")
     if not os.access(path, os.W_OK):
         return Check("disk", "error", f"{path} cannot be written", "look at its owner, and how it is mounted")

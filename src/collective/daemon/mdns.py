@@ -33,6 +33,7 @@ from zeroconf import (  # type: ignore[attr-defined]
 from zeroconf.asyncio import AsyncServiceBrowser, AsyncServiceInfo, AsyncZeroconf
 
 from collective.core.errors import Unreachable
+from collective.core.file_lookup import exists
 from collective.core.full_seconds import sleep_about
 from collective.core.observe import Observer
 from collective.daemon.own_addresses import NetworkMonitor, uplink_names
@@ -217,7 +218,7 @@ def own_interfaces(host: str) -> list[Interface]:
     uplinks = uplink_names()
     ranks: dict[Interface, int] = {}
     for adapter in ifaddr.get_adapters():
-        hardware = Path("/sys/class/net", adapter.nice_name, "device").exists()
+        hardware = exists(Path("/sys/class/net", adapter.nice_name, "device"))
         rank = 0 if adapter.nice_name in uplinks else 1 if hardware else 2
         found = (_interface(address) for address in adapter.ips)
         ranks |= {interface: rank for interface in found if not _is_loopback_or_link_local(interface.ip)}

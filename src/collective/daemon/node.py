@@ -183,7 +183,7 @@ async def _scrub(scrubber: Scrubber, note: Path, clock: Clock, observer: Observe
             if store.backend.is_scrubbed:
                 for finding in await asyncio.to_thread(scrubber.tick, clock.monotonic(), SCRUB_CHUNKS, clock.wall()):
                     observer.error("node.chunk_broken", chunk=finding.chunk_id.hex(), reason=finding.reason)
-            if is_removed := not note.exists():
+            if is_removed := not exists(note):
                 scrubber.wait_seconds = 0.0
             if is_removed or clock.monotonic() - noted_at >= SCRUB_NOTED_SECONDS:
                 noted_at = clock.monotonic()

@@ -8,6 +8,7 @@ from pathlib import Path
 
 import ifaddr
 
+from collective.core.file_lookup import exists
 from collective.core.full_seconds import sleep_about
 from collective.core.whole_files import text_or_empty
 from collective.net.endpoints import EVERYWHERE, Address, kind_of_address
@@ -31,7 +32,7 @@ def own_addresses(host: str) -> list[tuple[str, str]]:
     found = [
         (_type_of(address, adapter.nice_name), address)
         for adapter in ifaddr.get_adapters()
-        if not (INTERFACES / adapter.nice_name / "bridge").exists() or adapter.nice_name in uplink_names()
+        if not exists(INTERFACES / adapter.nice_name / "bridge") or adapter.nice_name in uplink_names()
         for address in (ipaddress.ip_address(ip.ip if isinstance(ip.ip, str) else ip.ip[0]) for ip in adapter.ips)
         if not (address.is_loopback or address.is_link_local)
     ]

@@ -13,7 +13,7 @@ from collective.core.address import parse_address
 from collective.core.disk_errors import disk_error
 from collective.core.disk_threads import DiskThreads, unless_hung
 from collective.core.errors import Misconfigured
-from collective.core.file_lookup import exists
+from collective.core.file_lookup import exists, glob
 from collective.core.pools import paths_on_branches
 from collective.core.whole_files import replace_file, text_or_empty
 from collective.daemon.home_folder import HomeFolder
@@ -76,7 +76,7 @@ def misplaced_disk_hint(folder: Path, marker: str, ca_key_hash: bytes) -> str:
     A trailing slash too few or too many makes rsync copy to one level below or above the folder.
     """
     with contextlib.suppress(OSError):
-        for place in (folder.parent, *folder.glob("*")):
+        for place in (folder.parent, *glob(folder, "*")):
             if marker and text_or_empty(place / MARKER).strip() == marker:
                 return f"its data lies one folder off: start with --storage-path {shlex.quote(str(place))}"
     if text_or_empty(folder / MARKER) and text_or_empty(folder / OWNER).strip() == ca_key_hash.hex():
@@ -128,7 +128,7 @@ class LocalNodes:
         if is_this_machine and request.folder_id == unless_hung(folder, partial(folder_id, folder)):
             note_limits(self._home, node, limits_reads=request.limits_reads)
             note_disk(self._home, node, folder)
-        elif not (self._home.path / f"{node}.disk").exists():  # else the node keeps its note itself
+        elif not exists(self._home.path / f"{node}.disk"):  # else the node keeps its note itself
             (self._home.path / f"{node}{SUFFIX}").unlink(missing_ok=True)
 
     def close(self) -> None:

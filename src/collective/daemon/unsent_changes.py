@@ -19,7 +19,7 @@ from pathlib import Path
 from collective.core.disk_errors import replace_failure
 from collective.core.errors import CollectiveError, Unreachable
 from collective.core.file_locks import is_locked, locked_file
-from collective.core.file_lookup import exists
+from collective.core.file_lookup import exists, glob
 from collective.core.processes import process_start
 from collective.core.unsent_count import LISTED_CHANGES
 from collective.core.whole_files import replace_file
@@ -184,7 +184,7 @@ def discard_unsent(mounts: Path, numbers: Sequence[int]) -> int:
     """Have the journals' processes discard these changes; how many there were. Raises: Unreachable."""
     requests = {
         _request(path.parent, number): number
-        for path in mounts.glob(f"*/{FILE}")
+        for path in glob(mounts, f"*/{FILE}")
         for number in discardable(_read(path) or UnsentJournal()).intersection(numbers)
     }
     deadline = time.monotonic() + DISCARD_SECONDS

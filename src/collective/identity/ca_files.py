@@ -19,7 +19,7 @@ from cryptography.hazmat.primitives.serialization import Encoding
 
 from collective.core.address import member_domain, named_member, validate_domain
 from collective.core.errors import Conflict, Misconfigured, Refused
-from collective.core.file_lookup import exists
+from collective.core.file_lookup import exists, glob, is_dir
 from collective.identity.authority import MemberAuthority, RootAuthority, check_member_domain
 from collective.identity.certificates import (
     OID_MEMBER_DOMAIN,
@@ -184,14 +184,14 @@ def _check_absent(files: Iterable[Path], hint: str = KEEP_HINT) -> None:
 
 def _prepare_folder(directory: Path, files: Iterable[Path], hint: str = KEEP_HINT) -> None:
     _check_absent(files, hint)
-    if not directory.exists():
+    if not exists(directory):
         ensure_private_directory(directory)
-    elif not directory.is_dir():
+    elif not is_dir(directory):
         raise Misconfigured(f"{directory} is not a folder", "choose another with --out")
 
 
 def _load_root(directory: Path) -> RootAuthority:
-    if not (directory / "root-ca.crt").exists():
+    if not exists(directory / "root-ca.crt"):
         raise Misconfigured(
             f"there is no root-ca.crt in {directory.absolute()}",
             "make a root with `collective federation ca init --domain D`, or name its folder with --root DIR",
@@ -202,9 +202,9 @@ def _load_root(directory: Path) -> RootAuthority:
 def _load_authority(directory: Path, member: str) -> MemberAuthority:
     """The member CA of a folder whose key lies there too; `member` says which when there are several."""
     found = {}
-    for key_path in sorted(directory.glob("[!.]*-ca.key")):
+    for key_path in sorted(glob(directory, "[!.]*-ca.key")):
         certificate_path = key_path.with_suffix(".crt")
-        if key_path.name == "root-ca.key" or not certificate_path.exists():
+        if key_path.name == "root-ca.key" or not exists(certificate_path):
             continue
         certificate = load_certificate(certificate_path)
         found[read_text_extension(certificate, OID_MEMBER_DOMAIN)] = (certificate, key_path)
@@ -243,7 +243,7 @@ def _load_request(path: Path) -> x509.CertificateSigningRequest:
 def _members_in(directories: Iterable[Path]) -> Iterator[str]:
     """Domains of the members whose CAs lie in these folders."""
     for directory in directories:
-        for path in sorted(directory.glob("[!.]*-ca.crt")):
+        for path in sorted(glob(directory, "[!.]*-ca.crt")):
             domain = read_text_extension(load_certificate(path), OID_MEMBER_DOMAIN)
             if domain:
                 yield domain

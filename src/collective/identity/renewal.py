@@ -12,6 +12,7 @@ from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 from cryptography.hazmat.primitives.hashes import SHA256
 
 from collective.core.errors import CollectiveError, Corrupt, Refused
+from collective.core.file_lookup import exists, glob
 from collective.identity.authority import DAY_SECONDS, LEAF_SECONDS, MemberAuthority, RootAuthority
 from collective.identity.certificates import X509_ERRORS, parse_certificate, read_identity, valid_from, valid_until
 from collective.identity.keys import (
@@ -36,7 +37,7 @@ def is_due(certificate: x509.Certificate, now: float) -> bool:
 
 def can_renew(directory: Path) -> bool:
     """Whether an identity folder has the member CA's key: other machines of a home do not."""
-    return (directory / "member-ca.key").exists()
+    return exists(directory / "member-ca.key")
 
 
 def next_certificate(directory: Path, certificate: x509.Certificate, now: float) -> x509.Certificate | None:
@@ -80,8 +81,8 @@ def renew_all(directory: Path, now: float) -> list[str]:
     """Renew every component's certificate in an identity folder that is due; their names. Raises: as above, when
     all others are renewed."""
     renewed, errors = [], []
-    for path in sorted(directory.glob("[!.]*.crt")) if can_renew(directory) else ():
-        if path.stem in AUTHORITIES or not path.with_suffix(".key").exists():
+    for path in sorted(glob(directory, "[!.]*.crt")) if can_renew(directory) else ():
+        if path.stem in AUTHORITIES or not exists(path.with_suffix(".key")):
             continue
         try:
             if (certificate := next_certificate(directory, load_certificate(path), now)) is not None:

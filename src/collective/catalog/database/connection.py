@@ -36,6 +36,7 @@ from collective.catalog.database.migrations import migrate
 from collective.catalog.database.wal_index import create_wal_index, map_header
 from collective.core.disk_errors import disk_error
 from collective.core.errors import CollectiveError, Misconfigured, Unreachable
+from collective.core.file_lookup import exists
 from collective.core.observe import SILENT, Observer
 from collective.core.schema import SCHEMA_VERSION
 from collective.wire import feed_pb2
@@ -458,7 +459,7 @@ def set_temporary_folder(folder: Path) -> None:
 
 def upgrade_database(path: Path, observer: Observer) -> None:
     """Convert a file that an older program left, and tell `observer` what was done. Raises as `open_for_writing`."""
-    if path.exists():
+    if exists(path):
         open_for_writing(path, observer).close()
 
 

@@ -28,6 +28,7 @@ from collective.cli.demo.mount import CACHE_SIZE, DemoMount, missing_for_mount, 
 from collective.cli.demo.playback import Pacing, Playback, play
 from collective.cli.printing import print_json
 from collective.core.errors import CollectiveError
+from collective.core.file_lookup import is_file
 from collective.core.sizes import format_size
 from collective.daemon.container import CONTAINER_VARIABLE
 
@@ -135,7 +136,7 @@ class Story:
             self.say("Making a film of 25 s that is larger than every cache on the way …")
             film = make_film(self._folder / "film.mkv")
         else:
-            size_bytes = film_file.stat().st_size if film_file.is_file() else 0
+            size_bytes = film_file.stat().st_size if is_file(film_file) else 0
             check_free_space(self._folder, NEEDED_BYTES + 3 * size_bytes)
             film = take_film(film_file, self._folder)
         pace = pace_of(film.size_bytes, film.seconds)

@@ -10,6 +10,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from collective.core.errors import CollectiveError, Full, Misconfigured, NotFound
+from collective.core.file_lookup import is_file
 
 PLAY_SECONDS = 25.0
 PACE_LIMIT_BYTES_PER_SECOND = 40_000_000  # faster than any film; a longer one simply plays longer
@@ -67,7 +68,7 @@ def take_film(source: Path, folder: Path) -> Film:
 
     Raises: NotFound, Misconfigured when it is no film.
     """
-    if not source.is_file():
+    if not is_file(source):
         raise NotFound(f"there is no film {source}")
     if source.suffix.lower() in _NEEDS_SEEKING:
         check_free_space(folder, source.stat().st_size * 5)

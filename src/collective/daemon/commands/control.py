@@ -13,6 +13,7 @@ from google.protobuf.message import Message
 
 from collective.core.clustered_ids import new_operation_id
 from collective.core.errors import Conflict, Refused, Unreachable
+from collective.core.file_lookup import exists
 from collective.core.processes import continue_line, is_suspended
 from collective.daemon.coordinator_calls import CoordinatorCalls, over_socket
 from collective.daemon.home_folder import HomeFolder
@@ -41,7 +42,7 @@ async def open_control(home: HomeFolder, *, need_running: bool = False) -> Async
     with contextlib.ExitStack() as stack:
         deadline = clock.monotonic() + START_SECONDS
         while True:
-            if home.socket.exists():
+            if exists(home.socket):
                 async with over_socket(home.socket) as calls:
                     if calls is not None:
                         yield calls
@@ -50,7 +51,7 @@ async def open_control(home: HomeFolder, *, need_running: bool = False) -> Async
                 stack.enter_context(home.locked(POLL_SECONDS))
                 break
             except Conflict:
-                if home.socket.exists() and not os.access(home.socket, os.W_OK):
+                if exists(home.socket) and not os.access(home.socket, os.W_OK):
                     raise Refused(
                         f"this home's coordinator runs as another user (uid {home.socket.stat().st_uid})",
                         f"run the command as that user; or stop the coordinator, and give the home and its storage"

@@ -21,6 +21,7 @@ from collective.catalog.queries.past_tree import PastTree
 from collective.catalog.retention.pins import nested_datastores
 from collective.core.clock import Clock
 from collective.core.errors import CollectiveError, Conflict, Full, Misconfigured, NotFound, Refused, Unreachable
+from collective.core.file_lookup import exists, is_dir
 from collective.core.layout import SEGMENT_BYTES
 from collective.core.spool import Spool
 from collective.core.whole_files import sync_folder
@@ -118,7 +119,7 @@ async def get_path(
                 source = await side.fetcher.open(content)
                 await write_version(source, STDOUT, 0, Progress(node.size_bytes, advance).of_file())
         else:
-            if not node.is_directory and (into or destination.is_dir()):
+            if not node.is_directory and (into or is_dir(destination)):
                 destination = destination / os.fsdecode(path.rsplit(b"/", 1)[-1])
             elif not node.is_directory and _is_stream(destination):
                 raise Refused(
@@ -219,7 +220,7 @@ class _Copy:
         """Rename `target` if only one of it and `node` is a folder. A symbolic link is replaced anyway. Raises:
         Misconfigured, Full."""
         with writing_to(target):
-            if not target.is_symlink() and target.exists() and target.is_dir() != node.is_directory:
+            if not target.is_symlink() and exists(target) and is_dir(target) != node.is_directory:
                 if overlaps_home(self._home, target):
                     raise Misconfigured(f"{target} is not renamed: this home has its data there", "fetch it elsewhere")
                 aside = conflict_path(bytes(target), self._side.reader.own_domain, self._side.fetcher.clock.wall())

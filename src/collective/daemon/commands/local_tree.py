@@ -17,6 +17,7 @@ from pathlib import Path
 
 from collective.chunks.disk import MARKER
 from collective.core.errors import Conflict, Misconfigured, NotFound, Refused
+from collective.core.file_lookup import exists, glob
 from collective.core.layout import INLINE_LIMIT_BYTES
 from collective.core.mount_table import MOUNT_TABLE, read_mount_table
 from collective.core.timestamps import storable_ns
@@ -315,7 +316,7 @@ def part_of_a_home(folder: Path) -> str:
     """Describes a folder that is a home or a node's storage, of any home on this machine; "" for other folders."""
     with suppress(OSError):
         # of a pool's disks only one has the marker
-        if (folder / MARKER).exists() or (os.path.isdir(folder / "chunks") and any(folder.glob(CHUNK_FILES))):
+        if exists(folder / MARKER) or (os.path.isdir(folder / "chunks") and any(glob(folder, CHUNK_FILES))):
             return STORAGE
     return "the folder of a home" if _has_identity(folder) else ""
 

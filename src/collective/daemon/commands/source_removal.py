@@ -25,6 +25,7 @@ from shlex import quote
 
 from collective.core.bounded_map import BoundedMap
 from collective.core.errors import Refused
+from collective.core.file_lookup import exists
 from collective.core.pools import paths_on_branches
 from collective.daemon.commands.local_tree import (
     STORAGE,
@@ -281,6 +282,6 @@ def check_may_move(source: Path, home: Path) -> None:
         # the user's own folders may lie beside a node's
         if (part := part_of_a_home(place)) and (part != STORAGE or place == whole or belongs_to_a_home(inner)):
             raise Refused(f"{source} cannot be moved: {place} is {part}", "that home would lose it")
-    if source.exists() and source.stat().st_dev in with_views(library_devices()):
+    if exists(source) and source.stat().st_dev in with_views(library_devices()):
         hint = "rename it there: collective mv. Of a mergerfs pool, name the folder on the disk itself"
         raise Refused(f"{source} lies in the library already, or in a mount that shows it", hint)

@@ -4,6 +4,7 @@ import os
 from contextlib import suppress
 from pathlib import Path
 
+from collective.core.file_lookup import exists
 from collective.core.whole_files import replace_file, sync_folder
 
 STARTS = 8  # the program that filled the disk takes what an earlier start has freed
@@ -15,7 +16,7 @@ def adjust_ballast(folder: Path) -> None:
     """Delete the ballast of one start if the disk lacks space or inodes; create the missing files if it has room."""
     files = [folder / str(number) for number in range(STARTS * START_FILES)]
     with suppress(OSError):  # opening the database reports a disk that fails
-        present = [file for file in files if file.exists()]
+        present = [file for file in files if exists(file)]
         disk = os.statvfs(folder.parent)
         free_starts = disk.f_bavail * disk.f_frsize // START_BYTES
         if disk.f_files:  # btrfs counts no inodes

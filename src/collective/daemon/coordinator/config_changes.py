@@ -15,6 +15,7 @@ from collective.catalog.queries.reader import Reader
 from collective.catalog.retention.running_time import absent_seconds
 from collective.core.address import FederatedAddress, parse_pattern
 from collective.core.errors import CollectiveError, Misconfigured
+from collective.core.file_lookup import exists
 from collective.core.mount_table import real_directory
 from collective.daemon.config import CoordinatorConfig, DataStoreConfig, config_warnings
 from collective.daemon.config_notify import MediaServerConfig
@@ -53,7 +54,7 @@ class ConfigChanges:
         yield from self._found
         if self._servers:
             yield from _notify_notes(self._servers, self.home)
-        if self.home.identity.exists():
+        if exists(self.home.identity):
             try:
                 open_home_keys(self.home.identity)
             except Misconfigured as error:  # such as a mode that `chmod -R` made too wide

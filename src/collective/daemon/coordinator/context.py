@@ -14,6 +14,7 @@ from collective.admission.member_keys import check_keys
 from collective.catalog import Catalog, ChooseMembers
 from collective.chunks import derive_store_secret
 from collective.core.clock import Clock
+from collective.core.file_lookup import exists
 from collective.core.observe import Observer
 from collective.core.pacing import Waiters
 from collective.core.rate_schedule import RateSchedule, parse_schedule
@@ -186,7 +187,7 @@ def open_context(
     home_keys = open_home_keys(home.identity)
     root = load_certificate(home.identity / "root-ca.crt")
     heads = NodeHeads(*home.head_folders(settings.storage_path), observer)
-    if not home.database.exists() and not heads.feeds():
+    if not exists(home.database) and not heads.feeds():
         heads.note_recovered()  # only `identity/` was brought back: what it signed is with others alone
     catalog = home.catalog_opener(clock, observer, heads=heads)(home_keys, root)
     check_keys(home.identity, catalog.writer)

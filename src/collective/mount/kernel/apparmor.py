@@ -7,6 +7,8 @@ import re
 import shlex
 from pathlib import Path
 
+from collective.core.file_lookup import exists
+
 PROFILES = Path("/etc/apparmor.d")
 FREE = ("/home/", "/root/", "/mnt/", "/media/", "/tmp/", "/run/user/")
 
@@ -14,7 +16,7 @@ FREE = ("/home/", "/root/", "/mnt/", "/media/", "/tmp/", "/run/user/")
 def advice(directory: Path, profiles: Path = PROFILES) -> str:
     """What to do when fusermount3 may not mount at this real directory, "" where the profile does not forbid it."""
     folder = f"{directory}/"
-    if folder.startswith(FREE) or not (profiles / "fusermount3").exists():
+    if folder.startswith(FREE) or not exists(profiles / "fusermount3"):
         return ""
     path = re.sub(r'([\\"*?^{}\[\]])', r"\\\1", folder)
     rules = (

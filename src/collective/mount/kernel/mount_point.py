@@ -19,6 +19,7 @@ from contextlib import suppress
 from pathlib import Path
 
 from collective.core.errors import Conflict, Misconfigured, NotFound, Refused, Unreachable
+from collective.core.file_lookup import exists
 from collective.core.mount_table import MOUNT_KIND, find_mount, library_around, real_directory
 
 BACKING_DEVICES = Path("/sys/class/bdi")
@@ -201,7 +202,7 @@ def _run_unmount(directory: Path, *, lazy: bool) -> str:
 
 def check_fuse(*, allow_other: bool) -> None:
     """Raises: Misconfigured where this user cannot mount, with what to do."""
-    if not FUSE_DEVICE.exists():
+    if not exists(FUSE_DEVICE):
         raise Misconfigured(
             "this machine has no /dev/fuse", "sudo modprobe fuse   (in a container: --device /dev/fuse)"
         )
@@ -217,7 +218,7 @@ def check_fuse(*, allow_other: bool) -> None:
         hint = f"give it one: sudo useradd --uid {os.getuid()} collective   (in a container: share /etc/passwd)"
         raise Misconfigured(f"fusermount3 mounts nothing for uid {os.getuid()}, which has no name", hint) from None
     if allow_other:
-        lines = FUSE_SETTINGS.read_bytes().splitlines() if FUSE_SETTINGS.exists() else []
+        lines = FUSE_SETTINGS.read_bytes().splitlines() if exists(FUSE_SETTINGS) else []
         if not any(line.partition(b"#")[0].strip() == b"user_allow_other" for line in lines):
             raise Misconfigured(
                 "only root may show a mount to other users here",
