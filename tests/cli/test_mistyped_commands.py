@@ -12,7 +12,8 @@ from collective.core.errors import Misconfigured
 
 
 @pytest.mark.parametrize(
-    ("typed", "meant"), [("statsu", "'status'"), ("federation ini", "'init'"), ("datastore craete", "'create'")]
+    ("typed", "meant"),
+    [("statsu", "'status'"), ("federation ini", "one of: 'init', 'invite'"), ("datastore craete", "'create'")],
 )
 def test_the_nearest_command_is_named(typed: str, meant: str) -> None:
     result = CliRunner().invoke(collective, typed.split())

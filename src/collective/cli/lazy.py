@@ -2,7 +2,6 @@
 
 import gc
 import importlib
-lazy from difflib import get_close_matches  # a millisecond that no other command waits for
 
 import click
 from click.shell_completion import CompletionItem
@@ -15,6 +14,7 @@ class LazyGroup(click.Group):
         super().__init__(**settings)  # type: ignore[arg-type]  # click's own keywords, passed through
         self._table = table
         self._listed = {name: line for name, (_, line) in table.items() if line}
+        self.commands = {name: click.Command(name) for name in self._listed}  # of which click suggests the nearest
 
     def list_commands(self, ctx: click.Context) -> list[str]:
         return list(self._listed)
@@ -30,17 +30,6 @@ class LazyGroup(click.Group):
             gc.freeze()
             gc.enable()
         return command
-
-    def resolve_command(
-        self, ctx: click.Context, args: list[str]
-    ) -> tuple[str | None, click.Command | None, list[str]]:
-        """As in every group; the message about a mistyped name has the nearest of the table."""
-        try:
-            return super().resolve_command(ctx, args)
-        except click.UsageError as error:
-            if args[0] in self._table or not (near := get_close_matches(args[0], self.list_commands(ctx), n=2)):
-                raise
-            raise click.UsageError(f"{error.message} Did you mean {' or '.join(map(repr, near))}?", ctx) from error
 
     def shell_complete(self, ctx: click.Context, incomplete: str) -> list[CompletionItem]:
         """Complete from the table: importing every command would be too slow."""
