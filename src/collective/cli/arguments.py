@@ -7,10 +7,11 @@ import shlex
 import sys
 from collections.abc import Callable, Iterable, Iterator
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import click
 from click.core import ParameterSource
+from click.shell_completion import CompletionItem
 
 from collective.cli.printing import note
 from collective.core.address import path_and_owner
@@ -22,12 +23,7 @@ from collective.core.sizes import format_size
 from collective.core.unsent_count import LISTED_CHANGES, format_unsent
 from collective.daemon.home_folder import OLDER_COORDINATOR, HomeFolder, default_home
 lazy from collective.daemon.home import Home  # loads the catalogue, half a second
-
-if TYPE_CHECKING:
-    from click.shell_completion import CompletionItem
-
-    from collective.daemon.unsent_changes import UnsentJournal
-
+lazy from collective.daemon.unsent_changes import UnsentJournal
 
 Decorator = Callable[[Callable[..., Any]], Callable[..., Any]]
 

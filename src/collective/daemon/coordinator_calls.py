@@ -5,20 +5,18 @@ from collections.abc import AsyncIterator, Awaitable, Callable
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from google.protobuf.message import Message
 
 from collective.core.address import FederatedAddress
 from collective.core.errors import Unreachable
 from collective.core.unix_sockets import socket_address
+lazy from collective.identity import Credentials, TrustStore
 lazy from collective.net.methods import RPC  # loads certificates
 lazy from collective.net.paths.connector import Connector  # loads certificates, which takes 0.2 s that the socket saves
 lazy from collective.net.rpc.calls import LocalChannel  # gRPC takes 20 MB and 40 ms, which mounts and nodes save
 lazy from collective.net.rpc.client import Channels
-
-if TYPE_CHECKING:
-    from collective.identity import Credentials, TrustStore
 
 CALL_TIMEOUT_SECONDS = 60.0
 SOCKET_SECONDS = 3.0  # for a process that listens there to answer

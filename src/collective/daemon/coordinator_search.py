@@ -8,7 +8,6 @@ import socket
 from collections.abc import AsyncIterator, Sequence
 from dataclasses import dataclass
 from functools import partial
-from typing import TYPE_CHECKING
 
 from cryptography.hazmat.primitives.hashes import SHA256
 
@@ -28,9 +27,7 @@ from collective.net.endpoints import parse_host_port
 from collective.net.packet_size import open_socket
 from collective.net.racing import first_to_succeed
 from collective.wire import feed_pb2
-
-if TYPE_CHECKING:
-    from collective.net.rpc.client import Channels
+lazy from collective.net.rpc.client import Channels
 
 SEARCH_SECONDS = 15.0  # for a process that loads what speaks mDNS
 GREETING_SECONDS = 10.0

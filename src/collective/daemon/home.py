@@ -9,8 +9,8 @@ import shutil
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
-from typing import TYPE_CHECKING
 
+from cryptography import x509
 from google.protobuf.json_format import MessageToDict, ParseDict, ParseError
 
 from collective.catalog import Catalog, FolderHeadKeeper, Reader, set_temporary_folder, upgrade_database
@@ -35,7 +35,9 @@ from collective.identity import Credentials, ensure_private_directory, load_cert
 from collective.net.paths.choice import PathRules
 from collective.net.port_mapping.gateways import Gateway
 from collective.wire import feed_pb2
-lazy from collective.daemon.config import load_coordinator_config  # a quarter of a command's start
+lazy from collective.admission import HomeKeys
+lazy from collective.daemon.config import CoordinatorConfig, load_coordinator_config  # a quarter of a command's start
+lazy from collective.daemon.config_notify import MediaServerConfig
 lazy from collective.daemon.own_disks import (  # not needed by commands that only read
     has_other_owner,
     is_mounted,
@@ -43,13 +45,6 @@ lazy from collective.daemon.own_disks import (  # not needed by commands that on
 )
 lazy from collective.identity.trust import certified_key_hash
 lazy from collective.transfer.replicas.placement import choose_hosts  # not needed by commands that only read
-
-if TYPE_CHECKING:
-    from cryptography import x509
-
-    from collective.admission import HomeKeys
-    from collective.daemon.config import CoordinatorConfig
-    from collective.daemon.config_notify import MediaServerConfig
 
 _IN_UNFINISHED = re.compile(r"identity|heads|catalog\.db(-wal|-shm)?|config\.json|additions\.json|\..+\.new")
 _IN_HEADS = re.compile(r"[0-9a-f]{64}|here|place|recovered|contacts|\..+\.new")
