@@ -21,41 +21,15 @@ from collective.catalog.commit.refused_files import refusal_reasons
 from collective.catalog.models import path_text
 from collective.catalog.retention.pins import nested_datastores
 from collective.core.clock import Clock
-from collective.core.errors import (
-    MOVED,
-    CollectiveError,
-    Conflict,
-    Full,
-    Misconfigured,
-    Refused,
-)
+from collective.core.errors import MOVED, CollectiveError, Conflict, Full, Misconfigured, Refused
 from collective.core.layout import INLINE_LIMIT_BYTES
 from collective.core.sizes import format_count
 from collective.core.spool import Spool
 from collective.daemon.commands.control import new_commit, open_control
-from collective.daemon.commands.local_tree import (
-    LocalFile,
-    judge_own_folders,
-    read_tree,
-    with_links_together,
-)
-from collective.daemon.commands.many_files import (
-    RENAMED_ASIDE,
-    Advance,
-    Progress,
-    conflict_path,
-    portions,
-)
-from collective.daemon.commands.put_contents import (
-    LEAST_SKIPPED_BYTES,
-    ContentUploader,
-    UploadedFile,
-)
-from collective.daemon.commands.put_destinations import (
-    by_datastore,
-    check_destinations,
-    datastores_by_path,
-)
+from collective.daemon.commands.local_tree import LocalFile, judge_own_folders, read_tree, with_links_together
+from collective.daemon.commands.many_files import RENAMED_ASIDE, Advance, Progress, conflict_path, portions
+from collective.daemon.commands.put_contents import LEAST_SKIPPED_BYTES, ContentUploader, UploadedFile
+from collective.daemon.commands.put_destinations import by_datastore, check_destinations, datastores_by_path
 from collective.daemon.commands.put_options import ABOUT_ONE_FILE, PutOptions, PutResult
 from collective.daemon.commands.source_removal import SourceRemoval, check_may_move
 from collective.daemon.coordinator_calls import CoordinatorCalls

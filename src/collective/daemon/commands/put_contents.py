@@ -8,23 +8,11 @@ from dataclasses import dataclass, field
 
 from collective.catalog import DataStore, Node
 from collective.catalog.models import path_text
-from collective.core.errors import (
-    CollectiveError,
-    Conflict,
-    Full,
-    Refused,
-)
+from collective.core.errors import CollectiveError, Conflict, Full, Refused
 from collective.core.layout import INLINE_LIMIT_BYTES
 from collective.core.sizes import MIB
-from collective.daemon.commands.local_tree import (
-    LocalFile,
-    describe,
-    flush_mapped_writes,
-    read_small,
-)
-from collective.daemon.commands.many_files import (
-    Progress,
-)
+from collective.daemon.commands.local_tree import LocalFile, describe, flush_mapped_writes, read_small
+from collective.daemon.commands.many_files import Progress
 from collective.daemon.commands.portion_upload import PortionUpload, growth_bytes, nodes_have, open_upload
 from collective.daemon.commands.put_options import ABOUT_ONE_FILE, PutOptions, PutResult, TooLarge
 from collective.daemon.coordinator_calls import CoordinatorCalls

@@ -4,14 +4,9 @@ from collections.abc import Iterable, Mapping
 from dataclasses import replace
 
 from collective.catalog import DataStore, Reader
-from collective.core.errors import (
-    NotFound,
-    moved_error,
-)
+from collective.core.errors import NotFound, moved_error
 from collective.core.spool import Spool
-from collective.daemon.commands.local_tree import (
-    LocalFile,
-)
+from collective.daemon.commands.local_tree import LocalFile
 from collective.daemon.library_client import ReadSide
 
 

@@ -4,18 +4,8 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from collective.core.errors import (
-    Conflict,
-    Corrupt,
-    Full,
-    Misconfigured,
-    NotFound,
-    Refused,
-)
-from collective.daemon.commands.many_files import (
-    Failures,
-    LeftOut,
-)
+from collective.core.errors import Conflict, Corrupt, Full, Misconfigured, NotFound, Refused
+from collective.daemon.commands.many_files import Failures, LeftOut
 from collective.daemon.commands.source_removal import RemovedLinks
 
 
