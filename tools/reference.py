@@ -4,9 +4,12 @@
 Usage: reference.py [FOLDER]; `bin/generate` calls it, and `bin/check` fails when the pages in docs/ differ.
 """
 
+import ast
+import inspect
 import sys
 import types
 from collections.abc import Iterator
+from itertools import pairwise
 from pathlib import Path
 from typing import Annotated, Any, Literal, Union, get_args, get_origin, get_type_hints
 
@@ -189,13 +192,24 @@ def configuration_page() -> str:
 
 
 def _keys(model: type[BaseModel], prefix: str) -> Iterator[tuple[str, str, str, str]]:
-    hints = get_type_hints(model, include_extras=True)
+    hints, docstrings = get_type_hints(model, include_extras=True), _docstrings(model)
     for name, field in model.model_fields.items():
-        if not field.description:
-            raise SystemExit(f"{model.__name__}.{name} has no description, which the manual needs")
-        yield f"`{prefix}{name}`", _cell(_type_words(hints[name])), _default(field), _cell(field.description)
+        if name not in docstrings:
+            raise SystemExit(f"{model.__name__}.{name} has no docstring, which the manual needs")
+        yield f"`{prefix}{name}`", _cell(_type_words(hints[name])), _default(field), _cell(docstrings[name])
         if (inner := _model_in(field.annotation)) is not None:
             yield from _keys(inner, f"{prefix}{name}{'[]' if _is_list(field.annotation) else ''}.")
+
+
+def _docstrings(model: type[BaseModel]) -> dict[str, str]:
+    """By key. Not pydantic's `use_attribute_docstrings`, with which every process would parse the source."""
+    (definition,) = ast.parse(inspect.getsource(model)).body
+    found = {}
+    for statements in pairwise(ast.iter_child_nodes(definition)):
+        match statements:
+            case ast.AnnAssign(target=ast.Name(id=name)), ast.Expr(value=ast.Constant(value=str(text))):
+                found[name] = " ".join(text.split())
+    return found
 
 
 def _model_in(annotation: Any) -> type[BaseModel] | None:

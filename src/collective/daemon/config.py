@@ -1,6 +1,6 @@
 """The configuration: the JSON files of a home and of a storage node, as checked values.
 
-The descriptions of the keys, and the names of their types, become `docs/reference/configuration.md` (`bin/generate`).
+The docstrings of the keys, and the names of their types, become `docs/reference/configuration.md` (`bin/generate`).
 A home has `config.json` in the coordinator's form; `--config FILE` names another file, or a node's. Environment
 variables override the file, options of the command line override both. Unknown keys are errors. Settings without an
 effect are reported (`config_warnings`).
@@ -55,15 +55,15 @@ MemberName = Annotated[str, "name or domain", parsed_by(member)]
 class EndpointConfig(Section):
     """One address at which others reach this home. It may also be one text: `lan:192.168.1.10:8001`."""
 
-    type: Literal["lan", "direct", "vpn"] = Field(
-        description="`lan`: in the home's own network; `direct`: from the internet; `vpn`: through Tailscale, WireGuard"
-        " and the like. They are tried in this order."
-    )
-    address: str = Field(description="HOST:PORT for calls (gRPC).")
-    lane: str = Field(default="", description="HOST:PORT for data connections, if it is another one.")
-    preference: int = Field(
-        default=0, ge=-1000, le=1000, description="Of several addresses of one type the highest is tried first."
-    )
+    type: Literal["lan", "direct", "vpn"]
+    """`lan`: in the home's own network; `direct`: from the internet; `vpn`: through Tailscale, WireGuard and the like.
+    They are tried in this order."""
+    address: str
+    """HOST:PORT for calls (gRPC)."""
+    lane: str = ""
+    """HOST:PORT for data connections, if it is another one."""
+    preference: int = Field(default=0, ge=-1000, le=1000)
+    """Of several addresses of one type the highest is tried first."""
 
     @model_validator(mode="before")
     @classmethod
@@ -99,10 +99,10 @@ def _endpoint(text: str) -> str:
 class PeerConfig(Section):
     """An address of another home."""
 
-    member: MemberName = Field(description="Whose home it is.")
-    endpoint: Annotated[str, "endpoint", parsed_by(_endpoint)] = Field(
-        description="Where it is reached, such as `alice.example.org:8001` or `lan:192.168.1.10:8001`."
-    )
+    member: MemberName
+    """Whose home it is."""
+    endpoint: Annotated[str, "endpoint", parsed_by(_endpoint)]
+    """Where it is reached, such as `alice.example.org:8001` or `lan:192.168.1.10:8001`."""
 
     def names(self, domain: str) -> bool:
         """Whether it is about the member with this domain."""
@@ -112,51 +112,31 @@ class PeerConfig(Section):
 class NetworkSection(Section):
     """How other members reach this home, and this home them."""
 
-    endpoints: tuple[EndpointConfig, ...] | None = Field(
-        default=None,
-        description="The addresses that the other members are given. null: those that this machine has itself; an empty"
-        " list: none.",
-    )
-    peers: tuple[PeerConfig, ...] = Field(
-        default=(),
-        description="Addresses of other homes that are dialled beside those that they published: for a home that has a"
-        " new address and cannot dial this one to say so.",
-    )
-    mdns: bool | None = Field(
-        default=None,
-        description="Announce this home on the local network, and look for members there. null: yes, unless the"
-        " coordinator listens on loopback alone.",
-    )
-    dns: bool = Field(
-        default=True,
-        description="Look up the domain of a member that answers at none of its addresses. The name server learns that"
-        " domain. Host names in addresses are looked up in any case.",
-    )
-    open_ports: bool = Field(
-        default=False,
-        description="Have the router open the coordinator's ports while it runs, so that homes elsewhere can connect"
-        " (PCP, NAT-PMP or UPnP). `--open-ports`",
-    )
-    forward_rate: SizeBytes = Field(
-        default=5_000_000,
-        description="How many bytes per second this home passes on between others that cannot connect to each other."
-        " 0: none.",
-    )
-    bwlimit: Annotated[str, "rate or timetable", parsed_by(_schedule)] = Field(
-        default="",
-        description="How fast copies may leave this home, all together, such as `2M` (bytes per second), `20Mbit/s` or"
-        " `08:00,512k 23:00,off`, in the coordinator's time zone. Reading is not limited. `--bwlimit`",
-    )
-    prefer_local: bool = Field(
-        default=True,
-        description="Reach other members in their own network first, then over the internet, then through a VPN. false:"
-        " by the preferences that they gave their addresses alone.",
-    )
-    fallback_enabled: bool = Field(
-        default=True,
-        description="When a member does not answer over the first kind of path, use the next. false: that member is"
-        " unreachable then.",
-    )
+    endpoints: tuple[EndpointConfig, ...] | None = None
+    """The addresses that the other members are given. null: those that this machine has itself; an empty list: none."""
+    peers: tuple[PeerConfig, ...] = ()
+    """Addresses of other homes that are dialled beside those that they published: for a home that has a new address and
+    cannot dial this one to say so."""
+    mdns: bool | None = None
+    """Announce this home on the local network, and look for members there. null: yes, unless the coordinator listens on
+    loopback alone."""
+    dns: bool = True
+    """Look up the domain of a member that answers at none of its addresses. The name server learns that domain. Host
+    names in addresses are looked up in any case."""
+    open_ports: bool = False
+    """Have the router open the coordinator's ports while it runs, so that homes elsewhere can connect (PCP, NAT-PMP or
+    UPnP). `--open-ports`"""
+    forward_rate: SizeBytes = 5_000_000
+    """How many bytes per second this home passes on between others that cannot connect to each other. 0: none."""
+    bwlimit: Annotated[str, "rate or timetable", parsed_by(_schedule)] = ""
+    """How fast copies may leave this home, all together, such as `2M` (bytes per second), `20Mbit/s` or `08:00,512k
+    23:00,off`, in the coordinator's time zone. Reading is not limited. `--bwlimit`"""
+    prefer_local: bool = True
+    """Reach other members in their own network first, then over the internet, then through a VPN. false: by the
+    preferences that they gave their addresses alone."""
+    fallback_enabled: bool = True
+    """When a member does not answer over the first kind of path, use the next. false: that member is unreachable
+    then."""
 
     def path_rules(self) -> PathRules:
         """What they mean for the choice of paths."""
@@ -166,49 +146,39 @@ class NetworkSection(Section):
 class FederationSection(Section):
     """Which federation this home belongs to, and how it exchanges news with the other members."""
 
-    domain: Domain = Field(default="", description="The federation's domain, such as `media.collective`.")
-    member_domain: Domain = Field(default="", description="This home's domain, such as `alice.media.collective`.")
-    root_ca: FilePath = Field(
-        default="",
-        description="A root certificate to compare with the home's own, which is the one that counts; the coordinator"
-        " warns when they differ.",
-    )
-    enable_gossip: bool = Field(
-        default=True,
-        description="Exchange changes and liveness with all members. With `false` the home contacts its"
-        " `bootstrap_peers` alone, and still answers every member.",
-    )
-    gossip_interval: Seconds = Field(
-        default=30.0,
-        description="How often two members compare their histories, to find what was missed. New changes are sent at"
-        " once whatever this says.",
-    )
+    domain: Domain = ""
+    """The federation's domain, such as `media.collective`."""
+    member_domain: Domain = ""
+    """This home's domain, such as `alice.media.collective`."""
+    root_ca: FilePath = ""
+    """A root certificate to compare with the home's own, which is the one that counts; the coordinator warns when they
+    differ."""
+    enable_gossip: bool = True
+    """Exchange changes and liveness with all members. With `false` the home contacts its `bootstrap_peers` alone, and
+    still answers every member."""
+    gossip_interval: Seconds = 30.0
+    """How often two members compare their histories, to find what was missed. New changes are sent at once whatever
+    this says."""
     gossip_fanout: Annotated[Count, Field(ge=1, le=16)] = Field(
-        default=3,
-        validation_alias=AliasChoices("gossip_fanout", "fanout"),
-        description="To how many members a home passes a new change on. Also accepted as `fanout`.",
+        default=3, validation_alias=AliasChoices("gossip_fanout", "fanout")
     )
-    trusted_domains: tuple[Domain, ...] = Field(
-        default=(),
-        description="The members that this home deals with; without it, all. It neither answers nor calls the others,"
-        " and gives them no copies. What they were granted they can still read at homes that hold copies.",
-    )
-    federation_only: bool = Field(
-        default=False,
-        description="Refuse short addresses at the command line: `alice` for `alice@media.collective`.",
-    )
+    """To how many members a home passes a new change on. Also accepted as `fanout`."""
+    trusted_domains: tuple[Domain, ...] = ()
+    """The members that this home deals with; without it, all. It neither answers nor calls the others, and gives them
+    no copies. What they were granted they can still read at homes that hold copies."""
+    federation_only: bool = False
+    """Refuse short addresses at the command line: `alice` for `alice@media.collective`."""
 
 
 class PermissionConfig(Section):
     """Rights of one member, or of all that match a pattern, in a DataStore."""
 
-    subject: Annotated[str, "address or pattern", parsed_by(lambda text: str(parse_pattern(text.strip())))] = Field(
-        description="Who is granted the rights: `bob@media.collective`, or `*@media.collective` for every member."
-    )
-    rights: tuple[Annotated[Literal["read", "write", "delete", "share"], Word], ...] = Field(
-        description="What they may do. `share` lets them pass on the rights that they have."
-    )
-    valid_until: datetime | None = Field(default=None, description="When the rights end; without it they do not.")
+    subject: Annotated[str, "address or pattern", parsed_by(lambda text: str(parse_pattern(text.strip())))]
+    """Who is granted the rights: `bob@media.collective`, or `*@media.collective` for every member."""
+    rights: tuple[Annotated[Literal["read", "write", "delete", "share"], Word], ...]
+    """What they may do. `share` lets them pass on the rights that they have."""
+    valid_until: datetime | None = None
+    """When the rights end; without it they do not."""
 
 
 class DataStoreConfig(Section):
@@ -216,28 +186,21 @@ class DataStoreConfig(Section):
     or deleted at that path, or a stolen home that it succeeds has one there. Later changes are made by command; the
     log of a start warns of differences."""
 
-    path: Annotated[str, "path in the library", parsed_by(datastore_path)] = Field(
-        description="Where it stands in the library, such as `/media/movies`."
-    )
-    owner: MemberName = Field(
-        default="", description="The member whose home creates it; without it, the home that reads this file."
-    )
-    strategy: Annotated[Literal["media", "backup", "hybrid", ""], Word] = Field(
-        default="",
-        description="How copies are placed; without it, `backup` for paths that begin with `/backup`, else `media`.",
-    )
-    replicas: Annotated[Count, Field(ge=0, le=16)] = Field(
-        default=0, description="Copies of each file, in different homes. 0: the strategy's default, 2, `backup` 3."
-    )
-    cache_popular: bool = Field(
-        default=False,
-        description="Keep files that this home's mounts read on two days whole on its own nodes, while a fifth of their"
-        " room is free. Also for a friend's DataStore, with its `owner`.",
-    )
-    cross_member: bool = Field(
-        default=True, description="Whether other homes get copies. `false`: none does, whatever `replicas` says."
-    )
-    permissions: tuple[PermissionConfig, ...] = Field(default=(), description="Rights that it is created with.")
+    path: Annotated[str, "path in the library", parsed_by(datastore_path)]
+    """Where it stands in the library, such as `/media/movies`."""
+    owner: MemberName = ""
+    """The member whose home creates it; without it, the home that reads this file."""
+    strategy: Annotated[Literal["media", "backup", "hybrid", ""], Word] = ""
+    """How copies are placed; without it, `backup` for paths that begin with `/backup`, else `media`."""
+    replicas: Annotated[Count, Field(ge=0, le=16)] = 0
+    """Copies of each file, in different homes. 0: the strategy's default, 2, `backup` 3."""
+    cache_popular: bool = False
+    """Keep files that this home's mounts read on two days whole on its own nodes, while a fifth of their room is free.
+    Also for a friend's DataStore, with its `owner`."""
+    cross_member: bool = True
+    """Whether other homes get copies. `false`: none does, whatever `replicas` says."""
+    permissions: tuple[PermissionConfig, ...] = ()
+    """Rights that it is created with."""
 
     @property
     def copies(self) -> int:
@@ -252,69 +215,44 @@ class DataStoreConfig(Section):
 class CoordinatorSection(Section):
     """The coordinator process: where it listens, and the storage it offers."""
 
-    address: ComponentAddress = Field(
-        default="",
-        description="The coordinator's own address. Its certificate is what counts; the coordinator warns when they"
-        " differ.",
-    )
-    bootstrap_peers: tuple[ComponentAddress, ...] = Field(
-        default=(), description="Members to contact first, such as `coord@alice.media.collective`. One is enough."
-    )
-    storage_capacity: SizeBytes = Field(
-        default=0,
-        description="Run a storage node inside the coordinator, and offer this much space. 0: none. `--storage`",
-    )
-    pledge: SizeBytes | None = Field(
-        default=None, description="How much of that other homes may use; without it, all. `--pledge`"
-    )
-    storage_path: FilePath = Field(
-        default="",
-        description="Folder for the stored data, or `s3://BUCKET/PREFIX`; without it, `storage` in the home."
-        " `--storage-path`",
-    )
-    listen: Place = Field(
-        default="",
-        description="Where it accepts calls (gRPC); without it, `0.0.0.0:8001` with `--federation`, else"
-        " `127.0.0.1:8001`. `--listen`",
-    )
-    lane: CoordinatorDataAddress = Field(
-        default="", description="Where it accepts data connections; without it, the port after `listen`. `--lane`"
-    )
-    http: HttpPlace = Field(
-        default="",
-        description="Where it serves metrics and dashboard; without it, `127.0.0.1:9090`. `none`: nowhere. `--http`",
-    )
-    http_names: tuple[HostName, ...] = Field(
-        default=(),
-        description="Host names by which these pages may be asked for; addresses and `localhost` always work.",
-    )
-    rereplicate_after: Seconds | None = Field(
-        default=86400.0,
-        description="When another home has not answered for so long, or gives no bytes, its copies of this home's files"
-        " are made anew elsewhere. Only time in which this home reached another one counts. null: never.",
-    )
-    snapshot_entries: Annotated[Count, Field(ge=10)] = Field(
-        default=10_000,
-        description="After how many entries, each of up to 1,024 changes, a DataStore's history is summed up in a"
-        " snapshot, from which new members start.",
-    )
+    address: ComponentAddress = ""
+    """The coordinator's own address. Its certificate is what counts; the coordinator warns when they differ."""
+    bootstrap_peers: tuple[ComponentAddress, ...] = ()
+    """Members to contact first, such as `coord@alice.media.collective`. One is enough."""
+    storage_capacity: SizeBytes = 0
+    """Run a storage node inside the coordinator, and offer this much space. 0: none. `--storage`"""
+    pledge: SizeBytes | None = None
+    """How much of that other homes may use; without it, all. `--pledge`"""
+    storage_path: FilePath = ""
+    """Folder for the stored data, or `s3://BUCKET/PREFIX`; without it, `storage` in the home. `--storage-path`"""
+    listen: Place = ""
+    """Where it accepts calls (gRPC); without it, `0.0.0.0:8001` with `--federation`, else `127.0.0.1:8001`.
+    `--listen`"""
+    lane: CoordinatorDataAddress = ""
+    """Where it accepts data connections; without it, the port after `listen`. `--lane`"""
+    http: HttpPlace = ""
+    """Where it serves metrics and dashboard; without it, `127.0.0.1:9090`. `none`: nowhere. `--http`"""
+    http_names: tuple[HostName, ...] = ()
+    """Host names by which these pages may be asked for; addresses and `localhost` always work."""
+    rereplicate_after: Seconds | None = 86400.0
+    """When another home has not answered for so long, or gives no bytes, its copies of this home's files are made anew
+    elsewhere. Only time in which this home reached another one counts. null: never."""
+    snapshot_entries: Annotated[Count, Field(ge=10)] = 10_000
+    """After how many entries, each of up to 1,024 changes, a DataStore's history is summed up in a snapshot, from which
+    new members start."""
 
 
 class PerformanceSection(Section):
     """Limits of one storage node. In a home's file: of the node inside the coordinator."""
 
-    parallel_uploads: Annotated[Count, Field(ge=1, le=256)] | None = Field(
-        default=None, description="Chunks that are written at once. null: no limit."
-    )
-    parallel_downloads: Annotated[Count, Field(ge=1, le=256)] | None = Field(
-        default=None, description="Chunks that are read at once. null: no limit."
-    )
-    chunk_cache_size: SizeBytes | None = Field(
-        default=None, description="How much of what was read may stay in this machine's page cache. null: no limit."
-    )
-    enable_compression: bool = Field(
-        default=False, description="Has no effect: films, photos and what restic or borg write are compressed already."
-    )
+    parallel_uploads: Annotated[Count, Field(ge=1, le=256)] | None = None
+    """Chunks that are written at once. null: no limit."""
+    parallel_downloads: Annotated[Count, Field(ge=1, le=256)] | None = None
+    """Chunks that are read at once. null: no limit."""
+    chunk_cache_size: SizeBytes | None = None
+    """How much of what was read may stay in this machine's page cache. null: no limit."""
+    enable_compression: bool = False
+    """Has no effect: films, photos and what restic or borg write are compressed already."""
 
     @property
     def limits(self) -> tuple[int | None, int | None, int | None]:
@@ -337,33 +275,22 @@ class CoordinatorConfig(Section):
 class NodeSection(Section):
     """A separate storage node: its name, its coordinator and its disk."""
 
-    address: ComponentAddress = Field(
-        default="", description="The node's own address, such as `node-02@alice.media.collective`."
-    )
-    coordinator: ComponentAddress = Field(
-        default="",
-        description="Its coordinator's address. For readers of the file: the node's certificate is what counts.",
-    )
-    storage_capacity: SizeBytes = Field(
-        default=0, description="How much it may store. Required here or as `--storage`."
-    )
-    storage_path: FilePath = Field(
-        default="",
-        description="Folder for the stored data, or `s3://BUCKET/PREFIX`; without it, `storage` in the node's home."
-        " `--storage-path`",
-    )
-    labels: dict[str, str] = Field(
-        default_factory=dict,
-        description="What is known of the machine. `type` (`ssd`, `nvme`) and `bandwidth` (`10Gbit/s`) decide which"
-        " node gets media files first; homes with the same `location` count as one place for backups. `--label`",
-    )
-    coordinator_endpoint: Place = Field(
-        default="",
-        description="Where its coordinator accepts calls; without it, the node looks for it. `--coordinator`",
-    )
-    lane: NodeDataAddress = Field(
-        default="", description="Where it accepts data connections; without it, `127.0.0.1:8003`. `--lane`"
-    )
+    address: ComponentAddress = ""
+    """The node's own address, such as `node-02@alice.media.collective`."""
+    coordinator: ComponentAddress = ""
+    """Its coordinator's address. For readers of the file: the node's certificate is what counts."""
+    storage_capacity: SizeBytes = 0
+    """How much it may store. Required here or as `--storage`."""
+    storage_path: FilePath = ""
+    """Folder for the stored data, or `s3://BUCKET/PREFIX`; without it, `storage` in the node's home.
+    `--storage-path`"""
+    labels: dict[str, str] = Field(default_factory=dict)
+    """What is known of the machine. `type` (`ssd`, `nvme`) and `bandwidth` (`10Gbit/s`) decide which node gets media
+    files first; homes with the same `location` count as one place for backups. `--label`"""
+    coordinator_endpoint: Place = ""
+    """Where its coordinator accepts calls; without it, the node looks for it. `--coordinator`"""
+    lane: NodeDataAddress = ""
+    """Where it accepts data connections; without it, `127.0.0.1:8003`. `--lane`"""
 
 
 class NodeConfig(Section):

@@ -42,16 +42,18 @@ WebAddress = Annotated[str, "URL", parsed_by(_web_address)]
 class EmailConfig(Section):
     """Alerts as e-mail, always over TLS."""
 
-    to: Annotated[tuple[MailAddress, ...], Field(min_length=1)] = Field(description="Who gets them.")
-    server: Place = Field(
-        description="The mail server, such as `smtp.example.org`; without a port 587, or 465 for `tls`."
-    )
-    sender: MailAddress = Field(default="", description="From whom; without it, the first of `to`.")
-    security: Annotated[Literal["starttls", "tls"], Word] = Field(
-        default="starttls", description="`tls`: encrypted from the first byte, as port 465 always is."
-    )
-    user: str = Field(default="", description="The name to log in with; without it, there is no login.")
-    password_file: SecretFile = Field(default="", description="A file that holds the password alone.")
+    to: Annotated[tuple[MailAddress, ...], Field(min_length=1)]
+    """Who gets them."""
+    server: Place
+    """The mail server, such as `smtp.example.org`; without a port 587, or 465 for `tls`."""
+    sender: MailAddress = ""
+    """From whom; without it, the first of `to`."""
+    security: Annotated[Literal["starttls", "tls"], Word] = "starttls"
+    """`tls`: encrypted from the first byte, as port 465 always is."""
+    user: str = ""
+    """The name to log in with; without it, there is no login."""
+    password_file: SecretFile = ""
+    """A file that holds the password alone."""
 
     @model_validator(mode="before")
     @classmethod
@@ -68,41 +70,39 @@ class EmailConfig(Section):
 class WebhookConfig(Section):
     """Alerts to a service that passes them on to phones, or to a program of your own."""
 
-    type: Annotated[Literal["ntfy", "gotify", "apprise", "json"], Word] = Field(
-        description="What listens there. `json`: anything; it gets the problems as an object."
-    )
-    url: WebAddress = Field(
-        description="ntfy: `https://ntfy.sh/TOPIC`; gotify: `https://gotify.example.org`; apprise:"
-        " `http://apprise:8000/notify/KEY`."
-    )
-    token_file: SecretFile = Field(default="", description="A file that holds the access token alone.")
+    type: Annotated[Literal["ntfy", "gotify", "apprise", "json"], Word]
+    """What listens there. `json`: anything; it gets the problems as an object."""
+    url: WebAddress
+    """ntfy: `https://ntfy.sh/TOPIC`; gotify: `https://gotify.example.org`; apprise:
+    `http://apprise:8000/notify/KEY`."""
+    token_file: SecretFile = ""
+    """A file that holds the access token alone."""
 
 
 class AlertsSection(Section):
     """Where problems are reported that last for ten minutes."""
 
-    email: EmailConfig | None = Field(default=None, description="Alerts as e-mail. null: none.")
-    webhooks: tuple[WebhookConfig, ...] = Field(default=(), description="Alerts to these.")
-    after: Seconds = Field(default=600.0, description="How long a problem lasts before it is reported.")
-    not_always_on: tuple[Annotated[str, "name or address"], ...] = Field(
-        default=(),
-        description="Members and nodes that are switched off at times, such as `carol@media.collective` or"
-        " `node-02`: that they are away is no problem.",
-    )
+    email: EmailConfig | None = None
+    """Alerts as e-mail. null: none."""
+    webhooks: tuple[WebhookConfig, ...] = ()
+    """Alerts to these."""
+    after: Seconds = 600.0
+    """How long a problem lasts before it is reported."""
+    not_always_on: tuple[Annotated[str, "name or address"], ...] = ()
+    """Members and nodes that are switched off at times, such as `carol@media.collective` or `node-02`: that they are
+    away is no problem."""
 
 
 class MediaServerConfig(Section):
     """Media servers that mounts tell which folders changed."""
 
-    type: Annotated[Literal["jellyfin", "plex", "webhook"], Word] = Field(
-        description='What listens there. `webhook`: anything; it gets `{"folders": […]}`.'
-    )
-    url: WebAddress = Field(description="Where, such as `http://127.0.0.1:8096` (Jellyfin) or port 32400 (Plex).")
-    token_file: SecretFile = Field(
-        default="", description="A file that holds alone the API key (Jellyfin), or the X-Plex-Token (Plex)."
-    )
-    mount: FilePath = Field(default="", description="The mount that the server reads; without it, all of this home.")
-    seen_as: str = Field(
-        default="",
-        description="As which folder the server sees it, such as `/data` in a container; without it, the same.",
-    )
+    type: Annotated[Literal["jellyfin", "plex", "webhook"], Word]
+    """What listens there. `webhook`: anything; it gets `{"folders": […]}`."""
+    url: WebAddress
+    """Where, such as `http://127.0.0.1:8096` (Jellyfin) or port 32400 (Plex)."""
+    token_file: SecretFile = ""
+    """A file that holds alone the API key (Jellyfin), or the X-Plex-Token (Plex)."""
+    mount: FilePath = ""
+    """The mount that the server reads; without it, all of this home."""
+    seen_as: str = ""
+    """As which folder the server sees it, such as `/data` in a container; without it, the same."""
