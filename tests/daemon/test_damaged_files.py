@@ -128,3 +128,12 @@ def test_a_read_only_home_is_mounted_for_reading_alone(tmp_path: Path, monkeypat
     with pytest.raises(Misconfigured, match="until then add --read-only"):
         mount_in_background(home, MountSettings(tmp_path / "library"), [])
     mount_in_background(home, MountSettings(tmp_path / "library", read_only=True), ["--read-only"])
+
+
+@pytest.mark.parametrize("text", ["null", "5", '{"grpc": 5}', "{"])
+def test_a_broken_note_of_where_the_coordinator_listens_is_written_anew(tmp_path: Path, text: str) -> None:
+    home, endpoint = Home(tmp_path), feed_pb2.Endpoint(grpc="127.0.0.1:8001")
+    home.listening_file.write_text(text)
+    assert home.listening() == []
+    home.note_listening(endpoint)
+    assert home.listening() == [endpoint]

@@ -1,11 +1,12 @@
 """Files that are read and replaced whole: whatever fails, a reader finds the old or the new content."""
 
 import errno
+import json
 import os
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
-from typing import BinaryIO
+from typing import Any, BinaryIO
 
 from collective.core.file_lookup import read_text
 
@@ -16,6 +17,15 @@ def text_or_empty(path: Path) -> str:
         return read_text(path)
     except OSError:
         return ""
+
+
+def load_state[State](path: Path, parse: Callable[[Any], State]) -> State | None:
+    """What `parse` makes of a JSON file that a process can do without. None when it is missing, unreadable, or of
+    another form than `parse` expects."""
+    try:
+        return parse(json.loads(path.read_bytes()))
+    except OSError, ValueError, TypeError, AttributeError, LookupError:
+        return None
 
 
 @contextmanager

@@ -9,6 +9,7 @@ import shutil
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
+from typing import Any
 
 from cryptography import x509
 from google.protobuf.json_format import MessageToDict, ParseDict, ParseError
@@ -19,7 +20,7 @@ from collective.core.disk_errors import disk_error
 from collective.core.errors import Misconfigured
 from collective.core.file_lookup import exists, is_dir, is_file, list_folder, read_text
 from collective.core.observe import SILENT, Observer
-from collective.core.whole_files import replace_file, sync_folder, text_or_empty
+from collective.core.whole_files import load_state, replace_file, sync_folder
 from collective.daemon.home_folder import (
     ADDITIONS,
     EMBEDDED_NODE,
@@ -259,10 +260,7 @@ class Home(HomeFolder):
 
     def words_checked(self) -> float | None:
         """When that was last."""
-        try:
-            return float((self.path / "words-checked").read_text())
-        except OSError, ValueError:
-            return None
+        return load_state(self.path / "words-checked", float)
 
     # ------------------------------------------------------------ left
 
@@ -298,22 +296,22 @@ class Home(HomeFolder):
     def listening(self) -> list[feed_pb2.Endpoint]:
         """Where the coordinator listens, or listened last; empty when it never did, or that cannot be read now."""
         try:
-            return [ParseDict(json.loads(text_or_empty(self.listening_file)), feed_pb2.Endpoint())]
-        except ValueError, ParseError:  # a broken one is written anew when it next starts
+            return load_state(self.listening_file, lambda noted: [ParseDict(noted, feed_pb2.Endpoint())]) or []
+        except ParseError:  # a broken one is written anew when it next starts
             return []
 
     # ------------------------------------------------------------ router-ports.json, external-ports.json
 
     def lasting_ports(self) -> dict[Gateway, dict[int, int]]:
         """Ports that a router keeps open until they are withdrawn, internal -> external. A broken file names none."""
-        try:
-            rows = json.loads((self.path / "router-ports.json").read_text())
+
+        def parse(rows: Any) -> dict[Gateway, dict[int, int]]:
             return {
                 Gateway(row["router"], row["own"]): {int(inner): int(outer) for inner, outer in row["ports"].items()}
                 for row in rows
             }
-        except OSError, ValueError, TypeError, AttributeError, LookupError:
-            return {}
+
+        return load_state(self.path / "router-ports.json", parse) or {}
 
     def save_lasting_ports(self, ports: Mapping[Gateway, Mapping[int, int]]) -> None:
         """Replace the list. If the disk is full it is not saved, and the next start does not close these ports."""
@@ -323,14 +321,14 @@ class Home(HomeFolder):
 
     def external_ports(self) -> dict[str, dict[int, int]]:
         """By router, the ports that other members know, internal -> external. A broken file names none."""
-        try:
-            routers = json.loads((self.path / "external-ports.json").read_text())
+
+        def parse(routers: Any) -> dict[str, dict[int, int]]:
             return {
                 router: {int(inner): outer for inner, outer in ports.items() if outer in range(1, 1 << 16)}
                 for router, ports in routers.items()
             }
-        except OSError, ValueError, AttributeError:
-            return {}
+
+        return load_state(self.path / "external-ports.json", parse) or {}
 
     def save_external_ports(self, ports: Mapping[str, Mapping[int, int]]) -> None:
         """Replace them. If the disk is full, the next start asks for those that were saved last."""
@@ -341,10 +339,7 @@ class Home(HomeFolder):
 
     def health_history(self) -> HealthHistory:
         """The saved history; an empty one if the file is missing or broken."""
-        try:
-            return HealthHistory.read(json.loads((self.path / "health.json").read_text()))
-        except OSError, ValueError, TypeError, AttributeError, LookupError:
-            return HealthHistory()
+        return load_state(self.path / "health.json", HealthHistory.read) or HealthHistory()
 
     def save_health(self, history: HealthHistory) -> None:
         """Replace it. Not synced: after a crash of the machine an older one serves."""

@@ -4,9 +4,10 @@ import json
 import math
 from collections.abc import Iterable
 from pathlib import Path
+from typing import Any
 
 from collective.core.clock import Clock
-from collective.core.whole_files import replace_file
+from collective.core.whole_files import load_state, replace_file
 
 FILE = "paths-out-of-use.json"  # {"MEMBER DOMAIN": {"KIND": until, in seconds since 1970}}
 POLL_SECONDS = 0.2
@@ -44,10 +45,8 @@ class PathBlocks:
 
     def _read(self) -> dict[str, dict[str, float]]:
         """A file that cannot be read blocks nothing."""
-        try:
-            stored = json.loads(self._file.read_text())
-            return {
-                str(member): {str(kind): float(end) for kind, end in ends.items()} for member, ends in stored.items()
-            }
-        except OSError, ValueError, AttributeError, TypeError:
-            return {}
+        return load_state(self._file, _parse) or {}
+
+
+def _parse(stored: Any) -> dict[str, dict[str, float]]:
+    return {member: {kind: float(end) for kind, end in ends.items()} for member, ends in stored.items()}

@@ -4,7 +4,7 @@ import json
 from functools import partial
 from pathlib import Path
 
-from collective.core.whole_files import replace_file
+from collective.core.whole_files import load_state, replace_file
 from collective.daemon.write_behind import HOME_WRITES
 from collective.net.endpoints import numeric_address
 from collective.net.host_names import HOST_NAMES, Answers
@@ -21,10 +21,7 @@ def use_saved_addresses(home: Path, *, saves: bool = False) -> None:
 
 def _read(path: Path) -> Answers:
     """Nothing of a missing or damaged file."""
-    try:
-        return {name: [*filter(numeric_address, found)] for name, found in json.loads(path.read_bytes()).items()}
-    except OSError, ValueError, AttributeError, TypeError:
-        return {}
+    return load_state(path, lambda saved: {name: [*filter(numeric_address, ips)] for name, ips in saved.items()}) or {}
 
 
 def _write(path: Path, answers: Answers) -> None:
