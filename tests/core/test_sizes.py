@@ -3,7 +3,7 @@
 import pytest
 
 from collective.core.errors import Misconfigured
-from collective.core.sizes import format_shortfall, parse_duration, parse_size
+from collective.core.sizes import format_shortfall, format_size, parse_duration, parse_size
 
 
 @pytest.mark.parametrize(
@@ -68,3 +68,10 @@ def test_endless_numbers_are_refused() -> None:
 )
 def test_what_does_not_fit_is_true_when_rounded(wanted: int, free: int, text: str) -> None:
     assert format_shortfall(wanted, free) == text
+
+
+@pytest.mark.parametrize(
+    ("size_bytes", "text"), [(9_994, "9.99 kB"), (9_996, "10.0 kB"), (99_960, "100 kB"), (999_600, "1.00 MB")]
+)
+def test_a_size_has_three_figures_also_when_it_is_rounded_up(size_bytes: int, text: str) -> None:
+    assert format_size(size_bytes) == text

@@ -54,7 +54,7 @@ def format_size(size_bytes: int) -> str:
         value /= 1000
         if value < 999.5 or unit == "PB":
             break
-    return f"{value:.{2 if value < 10 else 1 if value < 100 else 0}f} {unit}"
+    return f"{value:.{2 if value < 9.995 else 1 if value < 99.95 else 0}f} {unit}"
 
 
 def format_count(count: int, noun: str, plural: str = "") -> str:
