@@ -536,3 +536,20 @@ def test_only_feeds_that_a_member_lost_are_forgotten(monkeypatch: pytest.MonkeyP
     restored.start()
     world.run(60)
     assert peer.known == {feed: head.place for feed, head in restored.feeds.heads().items()}
+
+
+def test_another_thread_may_count_the_lag_while_feeds_arrive() -> None:
+    """Placement asks on the writer thread who is in step. The callbacks stand for a switch to the event loop."""
+    head, known = Head(1, b"e", 3, b"h"), {FEED: (1, 1), SECRET: (1, 2)}
+
+    def may_follow(member: str, feed: bytes) -> bool:
+        entropy.heads[b"new here"] = head
+        return True
+
+    class NoFeeds(frozenset[bytes]):
+        def __contains__(self, feed: object) -> bool:
+            known[b"new there"] = head.place
+            return False
+
+    entropy = AntiEntropy(LAN, may_follow, "me", {FEED: head})
+    assert entropy.behind("peer", known, NoFeeds()) == (2, 2)

@@ -277,11 +277,12 @@ class AntiEntropy:
         return feeds
 
     def behind(self, peer: str, known: Mapping[bytes, Place], ignored: Collection[bytes] = ()) -> tuple[int, int]:
-        """(entries the peer lacks, entries lacking here outside the `ignored` feeds) as far as is known."""
+        """(entries the peer lacks, entries lacking here outside the `ignored` feeds) as far as is known. May be called
+        from any thread."""
         there = sum(_steps(known.get(feed, NOWHERE), self.heads[feed].place) for feed in self._shared(peer))
         here = sum(
             _steps(self.heads[feed].place if feed in self.heads else NOWHERE, at)
-            for feed, at in known.items()
+            for feed, at in dict(known).items()
             if feed not in ignored
         )
         return there, here
@@ -291,7 +292,7 @@ class AntiEntropy:
         return {feed: self.heads[feed].place for feed in self._shared(peer)}
 
     def _shared(self, peer: str) -> Iterable[bytes]:
-        return [feed for feed in self.heads if self.may_follow(peer, feed) and self.may_follow(self.own, feed)]
+        return [feed for feed in list(self.heads) if self.may_follow(peer, feed) and self.may_follow(self.own, feed)]
 
     @staticmethod
     def _newer(head: Head, mine: Head | None) -> bool:
