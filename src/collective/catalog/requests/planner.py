@@ -302,6 +302,13 @@ class Planner:
                 return existing.number, old_name, self.child(existing.number, old_name)
         return parent, names[-1], existing
 
+    def restore_target(self, destination: bytes, owner: str) -> list[bytes]:
+        """The names of the path given with `--as`. Raises: NotFound, Conflict (it lies in another DataStore)."""
+        store, names = locate(self.writer, destination, owner)
+        if store.feed_id != self.store.feed_id:
+            raise Conflict("files are restored within their DataStore", "restore them there and copy them")
+        return names
+
     def file_place(self, destination: bytes, names: list[bytes], old_name: bytes) -> list[bytes]:
         """The names of a file that goes to `destination`, which has `names`. With a slash at its end that is a folder,
         and the file keeps its name. Raises: Conflict, NotFound (it is no folder)."""

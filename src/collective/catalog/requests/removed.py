@@ -30,7 +30,6 @@ from collective.catalog.requests.planner import (
     Planner,
     check_removal_sent,
     committed_mode,
-    locate,
     shown_path,
     trashed_namesake,
 )
@@ -191,11 +190,8 @@ def plan_restore_removed(plan: Planner, names: list[bytes], request: control_pb2
 
     What stands in its place stays, and is not touched. Raises: NotFound (nothing is kept), Conflict.
     """
-    writer, to_names = plan.writer, names
-    if request.destination:
-        target, to_names = locate(writer, request.destination, request.owner)
-        if target.feed_id != plan.store.feed_id:
-            raise Conflict("what was removed is restored within its DataStore", "restore it there and copy it")
+    writer = plan.writer
+    to_names = plan.restore_target(request.destination, request.owner) if request.destination else names
     try:
         starts = _restore_candidates(plan, request, names)
     except NotFound:

@@ -16,7 +16,7 @@ from collective.catalog.models import Node, folder_entries, is_damaged
 from collective.catalog.queries.past_tree import PastTree
 from collective.catalog.requests.packed_map import PackedMap
 from collective.catalog.requests.path_changes import copy_node, remove_tree
-from collective.catalog.requests.planner import PAGE_NAMES, Planner, locate, shown_path
+from collective.catalog.requests.planner import PAGE_NAMES, Planner, shown_path
 from collective.catalog.requests.versions import is_lost
 from collective.core.errors import Conflict, Refused
 from collective.core.sizes import format_count
@@ -40,9 +40,7 @@ def plan_restore_at(plan: Planner, names: list[bytes], request: control_pb2.Rest
     then = restore.past.resolve(request.path, request.owner or None)
     plan.same_store(request.path, then)
     if request.destination:
-        target, to_names = locate(plan.writer, request.destination, request.owner)
-        if target.feed_id != plan.store.feed_id:
-            raise Conflict("files are restored within their DataStore", "restore them there and copy them")
+        to_names = plan.restore_target(request.destination, request.owner)
         names = to_names if then.is_directory else plan.file_place(request.destination, to_names, names[-1])
     now = plan.tree.find(b"/".join([plan.store.path, *names]), plan.store.owner)
     if now is not None and request.destination:

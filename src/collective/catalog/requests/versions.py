@@ -117,9 +117,7 @@ def plan_restore(plan: Planner, names: list[bytes], request: control_pb2.Restore
     content, mtime_ns, inode = _content(plan.writer, plan.store, names, request)
     own_names = names
     if request.destination:
-        to_store, to_names = locate(plan.writer, request.destination, request.owner)
-        if to_store.feed_id != plan.store.feed_id:
-            raise Conflict("a version is restored within its DataStore", "restore it there and copy it")
+        to_names = plan.restore_target(request.destination, request.owner)
         names = plan.file_place(request.destination, to_names, names[-1])
     if not names:
         raise Conflict(f"{shown_path(request.destination or request.path)} is a DataStore, not a file")
