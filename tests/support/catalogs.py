@@ -24,7 +24,7 @@ from collective.catalog import (
     member_feed_id,
 )
 from collective.catalog.commit import inode_numbers
-from collective.catalog.commit.batch import commit_operations
+from collective.catalog.commit.batch import commit_operations, committed_at
 from collective.catalog.database.connection import open_for_writing
 from collective.catalog.entries.chain_rules import Fork
 from collective.catalog.feeds import contacts
@@ -32,7 +32,6 @@ from collective.catalog.feeds.forks import positions_to_ask
 from collective.catalog.feeds.writer import FeedWriter
 from collective.catalog.file_counts import counted_until_ns
 from collective.catalog.recovery import return_entries
-from collective.catalog.requests.path_changes import done_before
 from collective.catalog.requests.planner import Plan
 from collective.catalog.requests.planners import PathChange, planning
 from collective.chunks import compute_layout_hash, encrypt_key_page, page_name
@@ -241,7 +240,7 @@ def commit_path(catalog: Catalog, id_: feed_pb2.OperationId, request: PathChange
     writer = catalog.writer
     members = list(request.layout.members) if isinstance(request, control_pb2.PutFile) else []
     with catalog.database.change():
-        done = done_before(writer, id_)
+        done = committed_at(writer, feed_pb2.OperationId(writer=writer.own_domain, random=id_.random))
         if done is not None:
             return done
         plan = plan_path(writer, id_, request, actor)

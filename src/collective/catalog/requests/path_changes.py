@@ -9,8 +9,6 @@ import stat
 from collections.abc import Iterator
 from shlex import quote
 
-from collective.catalog.commit.batch import committed_at
-from collective.catalog.feeds.writer import FeedWriter
 from collective.catalog.models import Node
 from collective.catalog.requests.planner import PAGE_NAMES, Planner, locate, shown_path
 from collective.catalog.state.kept_files import KeptFiles, is_housekeeping, refusal
@@ -163,8 +161,3 @@ def copy_node(plan: Planner, node: Node, parent: int, name: bytes, content: feed
     number = plan.create(parent, name, node.mode, **more)
     plan.copy_xattrs(node.ino, number)
     return number
-
-
-def done_before(writer: FeedWriter, id_: feed_pb2.OperationId) -> feed_pb2.Position | None:
-    """The entry that carries a request already."""
-    return committed_at(writer, feed_pb2.OperationId(writer=writer.own_domain, random=id_.random))

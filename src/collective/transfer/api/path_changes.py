@@ -23,11 +23,11 @@ from blake3 import blake3
 
 from collective.catalog import Catalog, DataStore, Node
 from collective.catalog.commit import inode_numbers, outbox
+from collective.catalog.commit.batch import committed_at
 from collective.catalog.commit.store_rules import check_removals
 from collective.catalog.models import path_text
 from collective.catalog.permissions import path_covers
 from collective.catalog.requests import planners, versions
-from collective.catalog.requests.path_changes import done_before
 from collective.catalog.requests.planner import Plan
 from collective.catalog.tree.operations import ROOT_NUMBER
 from collective.core.address import FederatedAddress
@@ -144,7 +144,7 @@ class PathChangeService:
         for path in self._changed_paths(request, store, rest):
             self._check_may_write(store, path, "write,delete" if is_removal else "write")
         if self.catalog.reader.has_change(request.id):
-            reply = _reply(request, store, done_before(self.catalog.writer, request.id))
+            reply = _reply(request, store, committed_at(self.catalog.writer, request.id))
             reply.staged = not reply.position.seq
             return reply
         required = bool(files_of(request)) and self.submit.commits(store)
