@@ -144,10 +144,9 @@ class PageBackup:
         self._generation = replace(self._generation, limit_bytes=limit_bytes)
 
     def _batches_after(self, row: int) -> Batches:
-        query = "SELECT rowid, name, page FROM pages WHERE rowid > ? ORDER BY rowid LIMIT ?"
-        while rows := self._database.rows(query, row, PAGES_AT_ONCE):
-            row = rows[-1][0]
-            yield row, b"".join(record_of(name, page) for _, name, page in rows)
+        query = "SELECT rowid, name, page FROM pages WHERE rowid > ? ORDER BY rowid"
+        for rows in self._database.batches(query, after=(row,), size=PAGES_AT_ONCE):
+            yield rows[-1][0], b"".join(record_of(name, page) for _, name, page in rows)
 
     def _is_compaction_due(self, now: float) -> bool:
         is_too_large = 0 < self._generation.limit_bytes < self._generation.size_bytes
