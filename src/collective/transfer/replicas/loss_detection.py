@@ -162,7 +162,7 @@ class LossDetector:
             except Refused:  # a node of an earlier release lists nothing, so it is asked for each chunk
                 current.listing = ChunkIndex()
         versions = await asyncio.to_thread(holdings.versions_stated_here, writer, current.after, COMPARED_AT_ONCE)
-        found = await asyncio.to_thread(lambda: [*self._layouts(versions)])
+        found = await asyncio.to_thread(lambda: [*committed_layouts(reader, versions)])
         layouts = {version: layout for version, layout, _ in found}
         pages_wanted = missing_pages.pages_wanted(reader) or 1  # or what the request below makes it
         absent, without_list = await asyncio.to_thread(unlisted_chunks, reader, layouts, current.listing)
@@ -183,18 +183,10 @@ class LossDetector:
         if not versions:
             current.due_at, current.listing, current.is_complete = now + COMPARE_SECONDS, None, True
 
-    def _layouts(self, versions: Collection[Version]) -> Iterator[tuple[Version, feed_pb2.Layout, bool]]:
-        """Each with whether it is placed here; one query for each DataStore."""
-        reader = self.catalog.reader
-        for store_id in sorted({store_id for store_id, _ in versions}):
-            ids = [id_ for store, id_ in versions if store == store_id]
-            for id_, (layout, is_placed) in reader.committed_layouts(store_id, ids, reader.own_domain).items():
-                yield (store_id, id_), layout, is_placed
-
     def _lost_one_has_no_list(self) -> bool:
         lost = holdings.versions_lost(self.catalog.writer)
         while versions := list(islice(lost, COMPARED_AT_ONCE)):
-            names = {name for _, layout, _ in self._layouts(versions) for name in layout.pages}
+            names = {name for _, layout, _ in committed_layouts(self.catalog.reader, versions) for name in layout.pages}
             if names - self.catalog.reader.pages(list(names)).keys():
                 return True
         return False
@@ -227,6 +219,14 @@ class LossDetector:
             await self.catalog.change(holdings.lose, versions)
             self.catalog.observer.error("refetch.lost", versions=len(versions), **logged)
             self.statements += 1
+
+
+def committed_layouts(reader: Reader, versions: Collection[Version]) -> Iterator[tuple[Version, feed_pb2.Layout, bool]]:
+    """Each with whether it is placed here; one query for each DataStore."""
+    for store_id in sorted({store_id for store_id, _ in versions}):
+        ids = [id_ for store, id_ in versions if store == store_id]
+        for id_, (layout, is_placed) in reader.committed_layouts(store_id, ids, reader.own_domain).items():
+            yield (store_id, id_), layout, is_placed
 
 
 def stored_pages(reader: Reader, version: Version) -> list[bytes]:

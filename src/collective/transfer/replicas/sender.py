@@ -55,6 +55,7 @@ from collective.transfer.replicas.copy_queue import (
 )
 from collective.transfer.replicas.forwarding import RemoteCopies
 from collective.transfer.replicas.lacking_bytes import LackingBytes
+from collective.transfer.replicas.loss_detection import committed_layouts
 from collective.transfer.replicas.pacing import CopyPacer
 from collective.transfer.replicas.receiver import COPIES_PER_CALL, LAGGING, PLEDGE_FULL
 from collective.transfer.time_slices import by_count
@@ -344,11 +345,8 @@ class ReplicaSender:
         self, member: str, found: Sequence[MissingCopy], on_unreadable: Callable[[MissingCopy, str], None]
     ) -> Iterator[Copy]:
         """Load the layout and pages of each version; `on_unreadable` gets those that lack them, with the reason."""
-        layouts: dict[Version, feed_pb2.Layout] = {}
-        for store_id in {missing.store_id for missing in found}:
-            version_ids = [missing.version_id for missing in found if missing.store_id == store_id]
-            for version_id, (layout, _) in self.catalog.reader.committed_layouts(store_id, version_ids).items():
-                layouts[store_id, version_id] = layout
+        versions = [(missing.store_id, missing.version_id) for missing in found]
+        layouts = {version: layout for version, layout, _ in committed_layouts(self.catalog.reader, versions)}
         known = self.catalog.reader.pages([name for one in layouts.values() for name in (*one.pages, *one.key_pages)])
         for missing in found:
             try:
