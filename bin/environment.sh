@@ -101,11 +101,11 @@ install_locked() { # lock file, further arguments
   run_pip install -q --require-hashes "$@" -r "$lock"
 }
 
-# The one package that no index has compiled. -O0: the compiler's other levels take two to four times as long, and make no
-# call to a mount measurably faster.
+# The one package that no index has compiled. With -O1 it has 3 % of a busy mount's processor time, with -O0 twice that;
+# -O2 takes a third longer to compile, for almost nothing.
 compile_pyfuse3() {
   awk '/^[a-z]/ { wanted = /^pyfuse3==/ } wanted' "$top/$1" >"$venv/pyfuse3.lock"
-  CFLAGS="${CFLAGS-} -O0 -g0" install_locked "$venv/pyfuse3.lock" --no-deps
+  CFLAGS="${CFLAGS-} -O1 -g0" install_locked "$venv/pyfuse3.lock" --no-deps
 }
 
 # build_environment PYTHON LOCKFILE FOLDER: it is built beside FOLDER and takes its place when it is complete. Running
