@@ -205,6 +205,13 @@ class OpenFile:
         if not self.hashes:
             os.posix_fadvise(self.descriptor, self.size_bytes, 0, os.POSIX_FADV_WILLNEED)
 
+    def prefetch_beginning(self, size_bytes: int) -> None:
+        """Have the disk read the first bytes and the hash list; with one request, where that is the whole file."""
+        is_whole = size_bytes >= self.size_bytes
+        os.posix_fadvise(self.descriptor, 0, 0 if is_whole else size_bytes, os.POSIX_FADV_WILLNEED)
+        if not is_whole:
+            self.prefetch_hash_list()
+
     def read_cached(self, memory: memoryview, offset: int, size_bytes: int) -> memoryview | None:
         """The bytes in `memory`, if all of them lie in the page cache; never waits for the disk."""
         is_long = size_bytes >= DIRECT_BYTES

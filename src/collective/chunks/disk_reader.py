@@ -2,7 +2,7 @@
 
 import os
 from collections.abc import Callable, Sequence
-from contextlib import ExitStack, suppress
+from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -24,14 +24,16 @@ class DiskReader:
 def read_beginnings(folder: Path, wanted: Sequence[tuple[bytes, int, int]]) -> list[tuple[bytes, bytes] | None]:
     """The hash lists of several chunks and their first encrypted segments, by (id, encrypted size, segments); None
     for what the disk does not have whole. It reads all of them at the same time. Blocks."""
-    with ExitStack() as opened:
-        files: list[OpenFile | None] = [None] * len(wanted)
+    files: list[OpenFile | None] = [None] * len(wanted)
+    try:
         for index, (id_, size_bytes, segments) in enumerate(wanted):
             with suppress(NotFound, OSError):
-                files[index] = file = opened.enter_context(_open(folder, id_, size_bytes))
-                os.posix_fadvise(file.descriptor, 0, segments * ENCRYPTED_SEGMENT_BYTES, os.POSIX_FADV_WILLNEED)
-                file.prefetch_hash_list()
+                files[index] = file = _open(folder, id_, size_bytes)
+                file.prefetch_beginning(segments * ENCRYPTED_SEGMENT_BYTES)
         return [None if file is None else _beginning(file, *one) for file, one in zip(files, wanted, strict=True)]
+    finally:
+        for file in filter(None, files):  # an ExitStack would take a twentieth of a coordinator's time for small files
+            file.close()
 
 
 def find_chunk(folder: Path, id_: bytes, size_bytes: int) -> Path:
