@@ -39,12 +39,8 @@ TICK_SECONDS = 0.02  # the kernel's times are no more exact
 FLOWING_BYTES = 4096  # more than the answers to pings, which a node with a hung disk still sends
 PACKET_BYTES = 1400
 
-_TCP_INFO_BYTES = 232
-# offsets in Linux' struct tcp_info
-_UNACKED, _LAST_DATA, _LAST_ACK, _ROUND_TRIP, _ACKNOWLEDGED, _NOT_SENT = 24, 52, 56, 68, 120, 144
-_RECEIVED, _OUT_OF_ORDER = 128, 224  # the second since Linux 5.4
-_VARIATION, _DELIVERED = 72, 192  # the second since Linux 4.18
-_PROBES, _SEND_WINDOW = 3, 228  # the first is one byte; the second since Linux 5.4
+_TCP_INFO = struct.Struct("=3x B 20x I 24x II 8x II 44x QQ 8x I 44x I 28x II")
+"""The fields of Linux' struct tcp_info that `report_of` names. The last three came with Linux 4.18, 5.4 and 5.4."""
 
 
 class Step(Enum):
@@ -87,15 +83,12 @@ NOTHING_KNOWN = TcpReport()
 def report_of(connection: Any) -> TcpReport:
     """Of a TCP socket; nothing known where the kernel does not say."""
     try:
-        tcp_info = connection.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _TCP_INFO_BYTES)
-        unacked, not_sent, last_data, last_ack, round_trip, variation, delivered, early = (
-            struct.unpack_from("=I", tcp_info.ljust(_TCP_INFO_BYTES, b"\0"), at)[0]
-            for at in (_UNACKED, _NOT_SENT, _LAST_DATA, _LAST_ACK, _ROUND_TRIP, _VARIATION, _DELIVERED, _OUT_OF_ORDER)
-        )
-        has_window = any(tcp_info[_SEND_WINDOW : _SEND_WINDOW + 4])
-        taken, received = (struct.unpack_from("=Q", tcp_info, at)[0] for at in (_ACKNOWLEDGED, _RECEIVED))
-    except OSError, ValueError, AttributeError, struct.error:  # uvloop's socket of a closed connection: ValueError
+        tcp_info = connection.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _TCP_INFO.size)
+    except OSError, ValueError, AttributeError:  # uvloop's socket of a closed connection: ValueError
         return NOTHING_KNOWN
+    probes, unacked, last_data, last_ack, round_trip, variation, taken, received, not_sent, delivered, early, window = (
+        _TCP_INFO.unpack(tcp_info.ljust(_TCP_INFO.size, b"\0"))
+    )
     return TcpReport(
         under_way=bool(unacked or not_sent),
         taken_bytes=taken,
@@ -107,7 +100,7 @@ def report_of(connection: Any) -> TcpReport:
         taken_packets=delivered,
         variation_seconds=variation / 1e6,
         # one probe may be lost, and the next one of a closed window follows up to two minutes later
-        awaits_acknowledgement=(unacked > 0 and has_window) or tcp_info[_PROBES] > 1,
+        awaits_acknowledgement=(unacked > 0 and window > 0) or probes > 1,
     )
 
 
