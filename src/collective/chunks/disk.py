@@ -75,6 +75,7 @@ class Disk:
     def __init__(self, directory: Path, lock_descriptor: int, marker: str) -> None:
         self.directory = directory
         self.marker = marker
+        self._marker_file = directory / MARKER
         self.temporary = directory / "tmp"
         self._lock_descriptor = lock_descriptor
         self._opened = os.fstat(lock_descriptor)  # the marker, as it was found in this file system
@@ -142,7 +143,7 @@ class Disk:
 
     def _make_folders(self) -> None:
         """Make the folders that are missing, durably: in a pool on each branch that needs them. Raises: OSError."""
-        (self.directory / MARKER).stat()  # a disk that is not mounted is not written under
+        self._marker_file.stat()  # a disk that is not mounted is not written under
         for place in self._branch_folders():
             with contextlib.suppress(OSError):  # the pool uses its other branches
                 _make_subfolders(place)
@@ -169,7 +170,7 @@ class Disk:
         try:
             return os.stat(f"{self._chunks}/{folder:02x}").st_ctime
         except FileNotFoundError:
-            (self.directory / MARKER).stat()  # nothing is written under a disk that was unmounted
+            self._marker_file.stat()  # nothing is written under a disk that was unmounted
             self._make_folders()
             return math.nan
         except OSError as error:
@@ -180,7 +181,7 @@ class Disk:
     def _disks_changed(self) -> bool:
         """Whether a pool's disks changed; its size shows that if its branches are hidden. Also creates the folders on a
         new branch."""
-        if self.is_local or not os.path.exists(self.directory / MARKER):
+        if self.is_local or not os.path.exists(self._marker_file):
             return False
         devices = {branch.device for branch in self._branches}
         self._branches = branches_of(self.directory)
@@ -209,8 +210,7 @@ class Disk:
         more, or fails), ReadOnlyDisk."""
         try:
             # Opened for writing, since ext4 need not show in its mount flags that an error made it read-only.
-            marker = self.directory / MARKER
-            with contextlib.suppress(FileNotFoundError, NotADirectoryError), marker.open("r+b") as file:
+            with contextlib.suppress(FileNotFoundError, NotADirectoryError), self._marker_file.open("r+b") as file:
                 if os.path.samestat(os.fstat(file.fileno()), self._opened):
                     if self._still_refuses():
                         return 0
@@ -263,7 +263,7 @@ class Disk:
     def ensure_ours(self) -> None:
         """Raises: Misconfigured if this disk was remounted or swapped: the open descriptors refer to the old file
         system."""
-        with contextlib.suppress(OSError), (self.directory / MARKER).open("rb") as file:
+        with contextlib.suppress(OSError), self._marker_file.open("rb") as file:
             if not os.path.samestat(os.fstat(file.fileno()), self._opened):
                 what = "was away and is back" if file.read().strip() == self.marker.encode() else "was swapped"
                 if not self.is_local and os.fstat(file.fileno()).st_dev == self._opened.st_dev:
@@ -294,7 +294,7 @@ class Disk:
         """Raises: Misconfigured once the file system has shut down or was detached. It can be neither repaired nor
         mounted afresh while this process has files open on it."""
         try:
-            (self.directory / MARKER).open("rb").close()
+            self._marker_file.open("rb").close()
         except OSError as error:
             if error.errno == errno.EIO:  # no bad sector: the inode of an open file is in memory
                 raise whole_disk_error(error, f"{self.directory} cannot be read") from error
@@ -307,7 +307,7 @@ class Disk:
         """(id, encrypted size) of every chunk in one of the 256 folders, by their names. Raises: OSError."""
         place = self._chunks / f"{folder:02x}"
         if not exists(place):  # a pool's mover removes empty folders
-            (self.directory / MARKER).stat()
+            self._marker_file.stat()
             return
         for name in os.listdir(place):  # whatever else lies there is not ours
             if _TEMPORARY.fullmatch(name) and not name.endswith(self._temporary_ending):
@@ -409,7 +409,7 @@ class Disk:
     def set_aside(self, id_: bytes, size_bytes: int, reason: str) -> None:
         """Raises: Misconfigured, OSError."""
         self.ensure_ours()
-        (self.directory / MARKER).stat()  # a disk that is not mounted has lost nothing
+        self._marker_file.stat()  # a disk that is not mounted has lost nothing
         self._quarantine.add(id_, size_bytes, reason, is_pool=bool(self._branches))
 
     def salvage(self, id_: bytes, segment: int) -> IntactSegment | None:
