@@ -1,5 +1,6 @@
 """A storage disk that hangs holds up nothing that can do without it."""
 
+import ctypes
 import os
 import signal
 import subprocess
@@ -10,6 +11,7 @@ from pathlib import Path
 
 import pytest
 from support.homes import Federation, wait_for
+from support.poor_machine import unavailable
 from support.power import CuttableDisk
 
 from collective.chunks.disk import MARKER
@@ -38,6 +40,39 @@ def frozen(disk: CuttableDisk) -> Iterator[None]:
         yield
     finally:
         subprocess.run(["fsfreeze", "--unfreeze", disk.folder], check=True)
+
+
+@contextmanager
+def unanswered(folder: Path) -> Iterator[None]:
+    """Every access to it waits: it is a FUSE mount that no process serves."""
+    if os.geteuid() or not os.path.exists("/dev/fuse"):
+        unavailable("a folder that hangs needs root and /dev/fuse")
+    libc = ctypes.CDLL(None)
+    with open("/dev/fuse", "r+b", buffering=0) as device:
+        options = b"fd=%d,rootmode=40000,user_id=0,group_id=0" % device.fileno()
+        assert libc.mount(b"unanswered", bytes(folder), b"fuse", 0, options) == 0
+        try:
+            yield
+        finally:
+            libc.umount2(bytes(folder), 2)  # MNT_DETACH
+
+
+def test_a_coordinator_does_without_the_journals_of_mounts(federation: Federation, tmp_path: Path) -> None:
+    alice = federation.found()
+    alice.ok("datastore", "create", "/media")
+    alice.start()
+    (alice.path / "mounts").mkdir(exist_ok=True)
+    (tmp_path / "library").mkdir()
+    alice.ok("mount", tmp_path / "library")
+    assert alice.coordinator is not None
+    threads = Path(f"/proc/{alice.coordinator.pid}/task")
+    with unanswered(alice.path / "mounts"):
+        wait_for(lambda: any(") D " in one.read_text() for one in threads.glob("*/stat")), "a hung call")
+        alice.ok("mkdir", "/media/films", timeout=15)
+        assert "does not answer" in alice.run("federation", "leave", timeout=10).out
+        findings = alice.ok("status", "--json", timeout=35).json["findings"]
+        assert "journal-unreadable" in {finding["kind"] for finding in findings}
+    wait_for(lambda: "journal-unreadable" not in str(alice.status()), "the folder to count again")
 
 
 def test_a_coordinator_takes_changes_and_stops(federation: Federation, tmp_path: Path) -> None:

@@ -52,7 +52,8 @@ class LeaveService:
         if request.really:
             await self._wait_for_unsent()
         held = await asyncio.to_thread(holdings.held_here, self.catalog.writer, unconfirmed)
-        reply = control_pb2.LeaveReply(means=list(self._consequences(held, unconfirmed)))
+        in_mounts = await asyncio.to_thread(list, self._left_in_mounts())
+        reply = control_pb2.LeaveReply(means=list(self._consequences(held, unconfirmed, in_mounts)))
         if request.really:
             self.note_left()
             try:
@@ -73,7 +74,7 @@ class LeaveService:
         """Give changes that were just made the time to arrive."""
         quiet = 0
         for _ in range(MOST_POLLS):
-            quiet = 0 if self.unsent() or self._queued(outbox.WAITING) else quiet + 1
+            quiet = 0 if await asyncio.to_thread(self.unsent) or self._queued(outbox.WAITING) else quiet + 1
             if quiet == QUIET_POLLS:
                 return
             await asyncio.sleep(POLL_SECONDS)
@@ -83,7 +84,13 @@ class LeaveService:
         totals = outbox.pending_totals(self.catalog.writer)
         return {owner: count for owner, state, count, *_ in totals if state == wanted}
 
-    def _consequences(self, held: list[HeldHere], unconfirmed: Set[str]) -> Iterator[str]:
+    def _left_in_mounts(self) -> Iterator[str]:
+        """Blocks."""
+        if unsent := self.unsent():
+            yield f"in no other home, until you come back: {format_unsent(unsent)} made in this home's mounts"
+        yield from self.unreadable_notes()
+
+    def _consequences(self, held: list[HeldHere], unconfirmed: Set[str], in_mounts: list[str]) -> Iterator[str]:
         yield from _own_consequences(each for each in held if each.owner == self.catalog.own_domain)
         yield from _foreign_consequences(each for each in held if each.owner != self.catalog.own_domain)
         if unconfirmed and any(each.alone for each in held):
@@ -95,9 +102,7 @@ class LeaveService:
         for owner, count in self._queued(outbox.REFUSED).items():
             changes = format_count(count, "change")
             yield f"refused by {member_identity(owner)}, and in no other home: {changes}; see `collective pending`"
-        if unsent := self.unsent():
-            yield f"in no other home, until you come back: {format_unsent(unsent)} made in this home's mounts"
-        yield from self.unreadable_notes()
+        yield from in_mounts
         if len(dependants := self.dependants()) > 1:
             yield (
                 f"no other home can be dialled from here: {', '.join(map(member_identity, dependants))} may lose each"

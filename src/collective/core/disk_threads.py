@@ -11,6 +11,7 @@ from queue import SimpleQueue
 from typing import Any
 
 SPIN_UP_SECONDS = 20.0  # a large disk takes 10 to 15
+LOOP_SECONDS = 1.0  # for an event loop that serves others: leases forgive one lost second
 
 _overdue: dict[Path, Future[Any]] = {}  # by folder, the last call that was left behind
 
@@ -77,10 +78,11 @@ def started_pool(count: int, name: str) -> ThreadPoolExecutor:
     return pool
 
 
-def unless_hung[T](folder: Path, work: Callable[[], T]) -> T:
+def unless_hung[T](folder: Path, work: Callable[[], T], seconds: float | None = None) -> T:
     """The result of a short call to the disk of a folder. At the machine's thread limit it has no timeout.
 
-    Raises: what `work` raises; TimeoutError after SPIN_UP_SECONDS, and then at once until that call has returned.
+    Raises: what `work` raises; TimeoutError after `seconds`, by default SPIN_UP_SECONDS, and then at once until that
+    call has returned.
     """
     if folder not in _overdue or _overdue[folder].done():
         with closing(DiskThreads(1)) as thread:
@@ -88,7 +90,7 @@ def unless_hung[T](folder: Path, work: Callable[[], T]) -> T:
                 call = thread.submit(work)
             except RuntimeError:
                 return work()
-        if wait([call], SPIN_UP_SECONDS).done:
+        if wait([call], seconds or SPIN_UP_SECONDS).done:
             return call.result()
         _overdue[folder] = call
     raise TimeoutError(errno.ETIMEDOUT, "the disk does not answer", str(folder))

@@ -282,7 +282,8 @@ class HomeFolder:
 
     def _note_of_a_mount(self) -> _LockNote | None:
         with contextlib.suppress(OSError):
-            return next(filter(None, map(_live_note, glob(self.mounts, "*.lock"))), None)
+            locks = unless_hung(self.mounts, lambda: list(glob(self.mounts, "*.lock")))
+            return next(filter(None, map(_live_note, locks)), None)
         return None
 
     def check_no_other_path(self) -> None:
@@ -378,7 +379,7 @@ class HomeFolder:
         """(the records of running mounts, the mount points of ended ones by their record's file)."""
         rows, ended, records = [], {}, []
         with contextlib.suppress(OSError):  # `unreadable_journals` reports it
-            records = sorted(glob(self.mounts, "*.json"))
+            records = unless_hung(self.mounts, lambda: sorted(glob(self.mounts, "*.json")))
         for record in records:
             with contextlib.suppress(OSError, ValueError, KeyError):
                 if not (text := record.read_text().strip("\0")):  # of a mount that a power cut ended

@@ -288,7 +288,7 @@ def _sources(parts: CoordinatorServices, server: RpcServer) -> StatusSources:
     async def access() -> Mapping[str, object]:
         sent = parts.storage.copies.sent.copy()
         document = await asyncio.to_thread(access_document, context.catalog, context.clock.wall(), sent)
-        return {**document, "mounts": context.home.read_mounts(in_any_container=True)}
+        return {**document, "mounts": await asyncio.to_thread(context.home.read_mounts, in_any_container=True)}
 
     return StatusSources(
         # with the nodes' last answers: waiting for one that hangs takes longer than Prometheus waits for a scrape

@@ -3,6 +3,7 @@
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass, replace
 from functools import partial
+from itertools import chain, repeat
 from pathlib import Path
 from random import Random
 
@@ -10,6 +11,7 @@ from cryptography.hazmat.primitives.serialization import Encoding
 
 from collective.chunks.disk import file_system_name
 from collective.core.address import parse_address
+from collective.core.disk_threads import LOOP_SECONDS, unless_hung
 from collective.core.file_lookup import exists
 from collective.daemon.coordinator.background import guarded
 from collective.daemon.coordinator.context import HomeContext
@@ -172,14 +174,18 @@ class WriteServices:
 def unsent_bases(leases: LeaseService, mounts: Path) -> set[bytes] | None:
     """`LeaseService.bases`, and None while a journal fails. Another user's journal does not count: it stays unreadable
     when it is empty, and would stop deletion for good."""
-    errors = unreadable_journals(mounts).values()
+    errors = unreadable_journals(mounts, LOOP_SECONDS).values()
     return leases.bases if all(isinstance(error, PermissionError) for error in errors) else None
 
 
 def _journal_disk(mounts: Path) -> JournalDisk:
     """The disk with the journals of a home's mounts. Raises: Unreachable (it does not answer)."""
-    try:
+
+    def measure() -> JournalDisk:
         return JournalDisk(file_system_name(mounts), *JournalSettings().disk(mounts), journals_bytes(mounts))
+
+    try:
+        return unless_hung(mounts, measure, LOOP_SECONDS)
     except OSError as error:
         raise disk_failure(error, f"{mounts} does not tell its free space") from error
 
@@ -205,13 +211,14 @@ def build_writing(context: HomeContext, life: Callable[[str], int]) -> WriteServ
 
     catalog, coordinators = context.catalog, context.coordinators
     journals = JournalWatch(context.home.mounts)
+    timeouts = chain([None], repeat(LOOP_SECONDS))  # the first look has no earlier one to fall back on
     leases = LeaseService(
         context.clock,
         context.observer,
         out_before=exists(leases_out),
         mark=mark,
         space=space,
-        journals=lambda: journals.look(context.clock.monotonic()),
+        journals=lambda: journals.look(context.clock.monotonic(), next(timeouts)),
     )
     context.nodes.promised_bytes = lambda: leases.waiting_bytes
     outbox_sender = OutboxSender(catalog, coordinators, life)

@@ -17,9 +17,11 @@ import re
 import signal
 import threading
 from collections.abc import Iterator, Mapping
+from functools import partial
 from pathlib import Path
 
 from collective.core.disk_errors import is_shortage
+from collective.core.disk_threads import unless_hung
 from collective.core.errors import Conflict
 from collective.core.file_locks import is_locked, try_lock
 from collective.core.file_lookup import list_folder
@@ -96,9 +98,9 @@ class JournalWatch:
         self._folder = folder
         self._seen: dict[int, tuple[bool, float]] = {}  # whether it was locked, and when
 
-    def look(self, now: float) -> Mapping[int, bool]:
+    def look(self, now: float, timeout_seconds: float | None = None) -> Mapping[int, bool]:
         """An unreadable journal keeps its last state for a while. `now` in monotonic seconds. Raises: Unreachable."""
-        unfinished, unreadable = _scan(self._folder)
+        unfinished, unreadable = _scan(self._folder, timeout_seconds)
         for error in filter(is_shortage, unreadable.values()):
             raise disk_failure(error, f"the journals in {self._folder} cannot be listed") from error
         self._seen = {
@@ -109,16 +111,16 @@ class JournalWatch:
         return {number: locked for number, (locked, _) in self._seen.items()}
 
 
-def unreadable_journals(folder: Path) -> Mapping[Path, OSError]:
+def unreadable_journals(folder: Path, timeout_seconds: float | None = None) -> Mapping[Path, OSError]:
     """The journals of which this process cannot tell whether they hold anything, or the folder itself."""
-    return _scan(folder)[1]
+    return _scan(folder, timeout_seconds)[1]
 
 
 def damage_folders(folder: Path) -> list[Path]:
     """The `Damage.folder`s that the user has not deleted yet."""
     found: list[Path] = []
     with contextlib.suppress(OSError):  # `unreadable_journals` reports it
-        for path in _journals(folder):
+        for path in unless_hung(folder, partial(_journals, folder)):
             found += list_folder(path, DAMAGE_PREFIX + "*")
     return sorted(found)
 
@@ -138,13 +140,17 @@ def unreadable_notes(folder: Path) -> list[str]:
     ]
 
 
-def _scan(folder: Path) -> tuple[dict[int, bool], dict[Path, OSError]]:
+def _scan(folder: Path, timeout_seconds: float | None) -> tuple[dict[int, bool], dict[Path, OSError]]:
+    """A folder whose disk hangs counts as unreadable. `timeout_seconds`: as `unless_hung` takes them."""
     try:
-        paths = sorted(_journals(folder))
+        return unless_hung(folder, partial(_scan_journals, folder), timeout_seconds)
     except OSError as error:
         return {}, {folder: error}
+
+
+def _scan_journals(folder: Path) -> tuple[dict[int, bool], dict[Path, OSError]]:
     unfinished, unreadable = {}, {}
-    for path in paths:
+    for path in sorted(_journals(folder)):
         try:
             if segments := list_segments(path):
                 _check_may_read(segments[-1][1])
