@@ -2,12 +2,14 @@
 
 import asyncio
 import itertools
+import errno
 import os
 import shutil
 import threading
 import tracemalloc
 from collections.abc import Buffer, Iterator, Sequence
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 from hypothesis import given
@@ -484,6 +486,20 @@ async def test_a_full_disk_is_an_error_of_that_append_alone(place: Place, monkey
     second = journal.append_operation(STORE, operation(b"second"))
     again = await place.open(path=place.copy("later"))
     assert [record.seq for record in again.recovered] == [second]
+
+
+@pytest.mark.parametrize("number", [errno.EIO, errno.ENOSPC])
+async def test_failed_writes_are_counted_unless_the_disk_is_full(
+    place: Place, number: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    journal = await place.open()
+    with monkeypatch.context() as patched:
+        patched.setattr(os, "pwritev", Mock(side_effect=OSError(number, "")))
+        with pytest.raises((Full, Unreachable)):
+            journal.append_operation(STORE, operation(b"lost"))
+        with pytest.raises((Full, Unreachable)):
+            end_segment(journal)
+    assert journal.write_errors.total() == (2 if number == errno.EIO else 0)
 
 
 async def test_a_record_that_found_the_disk_full_cuts_off_no_later_segment(

@@ -274,3 +274,15 @@ async def test_a_page_that_was_not_written_is_written_the_next_time(
     await cache.has_written(0)
     assert await cache.pages(b"name") == (b"public", b"sealed")
     cache.close()
+
+
+def test_a_bad_sector_is_counted_and_a_missing_or_torn_file_is_not(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    files, run = ReadCache(tmp_path, CLOCK.wall), CachedRun(os.urandom(32), MIB, 0, 1)
+    buffer = memoryview(bytearray(run.encrypted_bytes))
+    files.write(run, bytes(16 * HASH_BYTES), buffer)
+    assert (files.load(run, buffer), files.load_pages(b"name"), files.read_errors) == (b"", None, {})
+    monkeypatch.setattr(os, "preadv", Mock(side_effect=OSError(errno.EIO, "")))
+    assert not files.load(run, buffer)
+    assert files.read_errors == {f"the disk fails (input/output error): the cache in {tmp_path} cannot be read": 1}

@@ -14,6 +14,7 @@ A file's mtime is the time of its last use. `cache_space` decides what is evicte
 
 import os
 import struct
+from collections import Counter
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
@@ -28,6 +29,7 @@ from collective.chunks.chunk_file import (
     trailer_of,
 )
 from collective.chunks.encryption import HASH_BYTES, cipher_of, decrypt_segments
+from collective.core.disk_errors import disk_error
 from collective.core.errors import Corrupt
 from collective.core.file_lookup import exists
 from collective.core.layout import ENCRYPTED_SEGMENT_BYTES, SEGMENT_BYTES, encrypted_size
@@ -77,6 +79,18 @@ class ReadCache:
         self.folder = folder
         self._now = now
         self._keeps = keeps
+        self.read_errors = Counter[str]()
+        """How many reads the disk has failed, by message."""
+
+    @contextmanager
+    def _reading(self) -> Iterator[None]:
+        """What cannot be read is absent. A file that is missing or torn is no error of the disk."""
+        try:
+            yield
+        except (BrokenFileError, OSError) as error:
+            cause = error.__cause__ or error
+            if isinstance(cause, OSError) and not isinstance(cause, FileNotFoundError):
+                self.read_errors[disk_error(cause, f"the cache in {self.folder} cannot be read").message] += 1
 
     # ------------------------------------------------------------ chunks
 
@@ -86,7 +100,7 @@ class ReadCache:
         size = encrypted_size(run.size_bytes)
         for area in CHUNK_AREAS:
             path = self._path(area, run.chunk_id, size)
-            with suppress(BrokenFileError, OSError), OpenFile(str(path), size) as file:
+            with self._reading(), OpenFile(str(path), size) as file:
                 hashes = file.hash_list(run.chunk_id)
                 read_exactly(file.descriptor, into[: run.encrypted_bytes], run.first * ENCRYPTED_SEGMENT_BYTES)
                 if any(into[:_TAG_BYTES]):
@@ -156,7 +170,7 @@ class ReadCache:
     def load_pages(self, name: bytes) -> tuple[bytes, bytes] | None:
         """The public page and the encrypted one beside it, whose `name` this is; the caller verifies both."""
         path = self._page_path(name)
-        try:
+        with self._reading():
             with path.open("rb") as file:
                 whole = file.read(MOST_PAGE_BYTES)
             if len(whole) < _LENGTH.size:
@@ -165,9 +179,8 @@ class ReadCache:
             if self._now() - path.stat().st_mtime > USED_AGAIN_SECONDS:
                 with suppress(OSError):
                     os.utime(path, (self._now(), self._now()))
-        except OSError:
-            return None
-        return whole[_LENGTH.size : _LENGTH.size + length], whole[_LENGTH.size + length :]
+            return whole[_LENGTH.size : _LENGTH.size + length], whole[_LENGTH.size + length :]
+        return None
 
     def has_pages(self, name: bytes) -> bool:
         return os.path.exists(self._page_path(name))

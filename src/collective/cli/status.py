@@ -75,6 +75,8 @@ def status(show_connections: bool) -> None:
             say(f"    {_cache_line(mount, document['address'].partition('@')[2])}")
         if problem := _cache_problem(mount.get("cache") or {}):
             say(f"    nothing new is cached on disk: {problem}")
+        for message, count in mount.get("disk_errors", {}).items():
+            say(f"    {format_count(count, 'error')} since it was mounted: {message}")
         say_lines(mount.get("notify_failures", ()), "    ")
         for member, path in mount.get("paths", {}).items() if show_connections else ():
             shown = "the path that this home's coordinator uses" if path.startswith(f"{LOCAL_PROXY} ") else path

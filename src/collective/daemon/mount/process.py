@@ -329,6 +329,7 @@ def _figures(parts: _Parts) -> dict[str, object]:
         "pending": writer.write_back.unsent_records() if writer is not None else 0,
         "deferred_files": writer.write_back.deferred_count if writer is not None else 0,
         "trouble": parts.merged.trouble() if parts.merged else writer.trouble if writer else "",
+        "disk_errors": {**(writer.journal.write_errors if writer else {}), **(cache.read_errors if cache else {})},
         "notify_failures": list(parts.media.failures.copy().values()) if parts.media is not None else [],
         "loop": holds_document(parts.watch.report()),
     }

@@ -15,13 +15,14 @@ few live records that prevent this to the newest segment (`live_records`).
 """
 
 import asyncio
+from collections import Counter
 from collections.abc import Buffer, Callable, Iterable, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import suppress
 from functools import cached_property
 from pathlib import Path
 
-from collective.core.errors import CollectiveError, Full
+from collective.core.errors import CollectiveError, Full, Unreachable
 from collective.core.full_seconds import IdleBackoff
 from collective.core.observe import Observer
 from collective.core.sizes import KIB
@@ -76,6 +77,8 @@ class Journal:
         self._freed = asyncio.Event()
         self.on_pressure: Callable[[], None] = lambda: None
         """Called when a writer waits for space."""
+        self.write_errors = Counter[str]()
+        """How many writes have failed, by message; without those that found the disk full."""
         for record in found.records:
             data = (record.segment, record.position, record.size_bytes) if isinstance(record, WriteRecord) else ()
             self._live.put(record.seq, found.segment_of[record.seq], *data)
@@ -380,7 +383,12 @@ class Journal:
         # a removed file's records are disowned and then settled, and the ballast has space for each once
         seqs = [*dict.fromkeys(self._unrecorded)]
         settled = records.pack_settled(seqs or [0]) if seqs or self._held_rewrites else ()  # it commits the rewrites
-        self.space.grown(self._active.append([*self._held, b"".join(self._held_rewrites), *settled, *parts]))
+        segment = self._active
+        try:
+            self.space.grown(segment.append([*self._held, b"".join(self._held_rewrites), *settled, *parts]))
+        except Unreachable as error:
+            self.write_errors[error.message] += 1
+            raise
         self.pauses.end()
         self._held.clear()
         self._held_rewrites.clear()
@@ -405,7 +413,11 @@ class Journal:
         self.space.grown(len(view))
 
         def fill() -> bytes:
-            segment.write_at(position, (view,))
+            try:
+                segment.write_at(position, (view,))
+            except Unreachable as error:
+                self.write_errors[error.message] += 1
+                raise
             return records.checksum(view)
 
         segment.live += 1  # until the record below counts it
@@ -431,7 +443,11 @@ class Journal:
             self._freed.set()
 
     def _new_segment(self, number: int, *first: Buffer) -> Segment:
-        segment = Segment.create(self.folder, number, *first)
+        try:
+            segment = Segment.create(self.folder, number, *first)
+        except Unreachable as error:
+            self.write_errors[error.message] += 1
+            raise
         self._segments[number] = segment
         self._sync.new_files = True
         self.space.grown(segment.end)

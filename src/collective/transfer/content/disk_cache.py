@@ -52,6 +52,7 @@ class DiskCache:
         self._is_closed = False
         self.read_bytes = 0
         """Plain bytes that readers got from here."""
+        self.read_errors = files.read_errors
         self.failure: CollectiveError | None = None
         """Why something could not be written, if that happened."""
 
