@@ -2,9 +2,11 @@
 
 import os
 import resource
+import time
 from pathlib import Path
 
 import pytest
+from support.calendar import following
 from support.homes import Federation, wait_for
 
 pytestmark = pytest.mark.long
@@ -23,3 +25,20 @@ def test_status_counts_failed_writes_to_the_journal(federation: Federation, tmp_
     line = "since it was mounted: a file may not be so large: the mount's journal cannot be written"
     wait_for(lambda: line in alice.ok("status").out, "the error in the status", 10)
     resource.prlimit(alice.status()["mounts"][0]["pid"], resource.RLIMIT_FSIZE, (resource.RLIM_INFINITY,) * 2)
+
+
+def test_a_mount_in_1970_names_the_clock_and_works_once_that_is_set(federation: Federation, tmp_path: Path) -> None:
+    alice, clock, content = federation.found(), tmp_path / "clock", os.urandom(100_000)
+    alice.ok("datastore", "create", "/media")
+    alice.start()
+    (tmp_path / "film").write_bytes(content)
+    alice.ok("put", tmp_path / "film", "/media/film")
+    alice.stop()
+    clock.write_text(f"{60 - int(time.time())}s")
+    alice.prefix = following(clock)
+    alice.start()
+    (tmp_path / "library").mkdir()
+    assert "clock says 1970-01-01" in alice.ok("mount", tmp_path / "library").err
+    clock.write_text("+0s")
+    assert (tmp_path / "library/media/film").read_bytes() == content
+    (tmp_path / "library/media/note").write_text("written")

@@ -148,7 +148,8 @@ def mount(
         bits = {"umask": umask, "file_perms": file_perms, "dir_perms": dir_perms}
         in_octal = {name: f"{value or 0:o}" for name, value in bits.items()}
         options = typed_options(directory=None, cache_dir=settings.cache_folder, **in_octal)
-        mount_in_background(folder, settings, options)
+        if warning := mount_in_background(folder, settings, options):
+            say(f"warning: {warning}", err=True)
         where = directory.absolute()
         say(f"The library is at {where}. Unmount it with: collective umount {quote(str(where))}")
         if not allow_other:

@@ -27,8 +27,9 @@ UNMOUNT_SECONDS = 10.0
 MAX_REASON_BYTES = 4096  # of the log, shown when the mount failed
 
 
-def mount_in_background(home: HomeFolder, settings: MountSettings, options: Iterable[str]) -> None:
-    """Start the mount process with the `options` that give these settings, and return when the mount is there.
+def mount_in_background(home: HomeFolder, settings: MountSettings, options: Iterable[str]) -> str:
+    """Start the mount process with the `options` that give these settings, and return when the mount is there: a
+    warning for the user, or "".
 
     Raises: Misconfigured with the reason why not, Unreachable when a suspended one has that directory.
     """
@@ -67,8 +68,8 @@ def mount_in_background(home: HomeFolder, settings: MountSettings, options: Iter
     os.close(writing)
     with open(reading, "rb", buffering=0) as pipe:
         line = pipe.readline().decode().strip()
-    if line == "ready":
-        return
+    if line.startswith("ready"):
+        return line.removeprefix("ready").strip()
     process.wait(READY_SECONDS)
     if line:
         reported = json.loads(line)

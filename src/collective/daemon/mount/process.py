@@ -10,6 +10,7 @@ import os
 from collections.abc import AsyncIterator, Callable, Coroutine
 from contextlib import AsyncExitStack, suppress
 from dataclasses import dataclass, field
+from datetime import UTC, datetime
 from functools import partial
 from itertools import islice
 from math import inf
@@ -111,7 +112,7 @@ async def run_mounter(home: Home, settings: MountSettings, clock: Clock, ready_d
         await _wait_for_previous_mount(home, settings.mountpoint, clock, observer)
         async with AsyncExitStack() as stack:
             parts = await _open(home, settings, clock, observer, stack)
-            await _serve(parts, record, stack, lambda: notify_parent("ready"))
+            await _serve(parts, record, stack, lambda warning: notify_parent(f"ready {warning}"))
     except Exception as error:
         if isinstance(first := first_error(error), CollectiveError):
             notify_parent(json.dumps({"message": first.message, "hint": first.hint}))
@@ -146,8 +147,8 @@ async def _open(home: Home, settings: MountSettings, clock: Clock, observer: Obs
     return parts
 
 
-async def _serve(parts: _Parts, record: Path, stack: AsyncExitStack, is_ready: Callable[[], None]) -> None:
-    """Answer the kernel until the mount is unmounted or stopped."""
+async def _serve(parts: _Parts, record: Path, stack: AsyncExitStack, is_ready: Callable[[str], None]) -> None:
+    """Answer the kernel until the mount is unmounted or stopped. `is_ready` gets a warning for the user, or ""."""
     with without_trio():  # pyfuse3 is an expensive adapter that no other command loads
         from collective.mount.kernel.session import run_mount
 
@@ -157,7 +158,9 @@ async def _serve(parts: _Parts, record: Path, stack: AsyncExitStack, is_ready: C
     async def report_ready() -> None:
         if parts.committer is not None:
             await parts.committer.first_try()
-        is_ready()
+        if warning := _certificate_warning(side, parts.clock.wall()):
+            observer.warning("mount.certificates_not_valid", reason=warning)
+        is_ready(warning)
         notify_service_manager("READY=1", f"ready: the library is at {settings.mountpoint}")
 
     def on_ready() -> None:
@@ -202,6 +205,17 @@ async def _serve(parts: _Parts, record: Path, stack: AsyncExitStack, is_ready: C
             await serving
     for task in background:
         task.cancel()
+
+
+def _certificate_warning(side: ReadSide, now: float) -> str:
+    """Names are shown without certificates, and the rest works once they are valid: no reason to refuse the mount."""
+    if side.credentials.count(now):
+        return ""
+    return (
+        f"this machine's clock says {datetime.fromtimestamp(now, UTC).date()}, when this home's certificates are not"
+        " valid: programs that read or write files in the mount may wait, and then fail. If that date is wrong, set it:"
+        " sudo timedatectl set-ntp true; else see `collective status`"
+    )
 
 
 def _shown(side: ReadSide, settings: MountSettings, stack: AsyncExitStack) -> tuple[Names, Preparation | None]:
