@@ -231,8 +231,9 @@ async def test_an_uploader_closes_while_its_uploads_fail(monkeypatch: pytest.Mon
     assert [type(failure) for failure in await failures] == [Unreachable, Unreachable]
 
 
-async def test_a_film_that_did_not_fit_is_read_again_when_there_is_space_or_after_a_long_pause(
-    monkeypatch: pytest.MonkeyPatch,
+@pytest.mark.parametrize(("upload_seconds", "counts"), [(100, {2500: 1, 1000: 1}), (0, {300: 11, 600: 10})])
+async def test_a_file_that_did_not_fit_is_read_again_when_there_is_space_or_after_a_long_pause(
+    upload_seconds: int, counts: dict[int, int], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     clock, attempts, free_bytes = ManualClock(), [], 20 << 20  # the last pieces of several nodes
 
@@ -243,7 +244,7 @@ async def test_a_film_that_did_not_fit_is_read_again_when_there_is_space_or_afte
 
     async def upload_content(*arguments: object, **options: object) -> None:
         attempts.append(clock.monotonic())
-        clock.advance(100)
+        clock.advance(upload_seconds)
         raise Full("said by the node")
 
     monkeypatch.setattr(uploads, "upload_content", upload_content)
@@ -259,8 +260,7 @@ async def test_a_film_that_did_not_fit_is_read_again_when_there_is_space_or_afte
             clock.advance(5)
         return len(attempts)
 
-    assert await attempts_within(2500) == 1
-    assert await attempts_within(1000) == 1
+    assert {seconds: await attempts_within(seconds) for seconds in counts} == counts
     free_bytes = 1 << 30
     assert await attempts_within(5) == 1
 

@@ -16,6 +16,7 @@ from functools import partial
 from weakref import WeakSet
 
 from collective.catalog.commit.adopted_queue import adopted_version
+from collective.core.backoff import Backoff
 from collective.core.bounded_map import BoundedMap
 from collective.core.clock import Clock
 from collective.core.errors import CollectiveError, Full, Refused
@@ -31,6 +32,7 @@ BeginUpload = Callable[[bytes, int, int], Awaitable[control_pb2.BeginUploadReply
 """(store id, bytes of the ticket, bytes that must be free) -> the coordinator's answer."""
 PLAN_BYTES = 256 * MIB
 PLAN_SECONDS = 240.0  # a ticket holds for ten minutes; what begins under it must also end under it
+FULL_PAUSE_SECONDS = 0.5, 60.0  # the first and the last; space for the whole content ends a pause
 FULL_PAUSE_FACTOR = 30
 LONGEST_FULL_PAUSE_SECONDS = 3600.0
 RETRY_FREE_BYTES = 128 * MIB  # more than the last pieces of a dozen full nodes
@@ -58,8 +60,8 @@ class Uploader:
         self._plans: dict[bytes, _Plan] = {}
         self._gates: dict[bytes, asyncio.Lock] = {}
         self._clients = WeakSet[NodeClient]()  # also of replaced plans whose uploads go on
-        self._full: dict[tuple[bytes, int], tuple[float, Full]] = BoundedMap(1024)
-        """By store id and size of a content that did not fit: the end of its pause (monotonic), and the error."""
+        self._full: dict[tuple[bytes, int], tuple[Backoff, Full]] = BoundedMap(1024)
+        """By store id and size of a content that did not fit: its pause, and the error."""
 
     def unconfirmed_seconds(self) -> float:
         return min((client.unconfirmed_seconds for client in self._clients), default=math.inf)
@@ -67,9 +69,10 @@ class Uploader:
     async def upload(self, content: PlainContent) -> EncryptedContent:
         """See `mount.coordinator_interface.Committer.upload`."""
         key, began = (content.store_id, content.size_bytes), self._clock.monotonic()
+        pause = Backoff(*FULL_PAUSE_SECONDS)
         if key in self._full:
-            until, error = self._full[key]
-            if began < until and not await self._has_space(content, min(content.size_bytes, RETRY_FREE_BYTES)):
+            pause, error = self._full[key]
+            if began < pause.until and not await self._has_space(content, min(content.size_bytes, RETRY_FREE_BYTES)):
                 raise error.bare()
             self._full.pop(key, None)
         try:
@@ -79,7 +82,8 @@ class Uploader:
             return await self._upload(content)
         except Full as error:
             now = self._clock.monotonic()
-            self._full[key] = now + min(FULL_PAUSE_FACTOR * (now - began), LONGEST_FULL_PAUSE_SECONDS), error.bare()
+            pause.begin(now, min(FULL_PAUSE_FACTOR * (now - began), LONGEST_FULL_PAUSE_SECONDS))
+            self._full[key] = pause, error.bare()
             with suppress(CollectiveError):  # the coordinator does not see a node's refusal
                 await self._has_space(content, MAX_ENCRYPTED_CHUNK_BYTES)
             raise
