@@ -160,7 +160,7 @@ async def test_a_file_that_is_sent_while_a_write_waits_for_the_quota_keeps_its_e
 
 @pytest.mark.parametrize("mount", [control_pb2.DataStoreLimits(quota_bytes=100_000)], indirect=True)
 @pytest.mark.parametrize("name", [b"file", b"settings"])
-async def test_a_file_is_not_emptied_when_the_quota_would_refuse_its_new_content(
+async def test_a_file_stays_whole_when_the_quota_would_refuse_its_new_content(
     mount: Mount, name: bytes, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(store_rules, "WAIT_SECONDS", 0.0)
@@ -177,21 +177,29 @@ async def test_a_file_is_not_emptied_when_the_quota_would_refuse_its_new_content
     before = mount.files.lookup(top(mount), name)
     with pytest.raises(OSError, match="earlier versions take"):
         await mount.files.open(before.ino, os.O_WRONLY | os.O_TRUNC)
+    opened = await mount.files.open(before.ino, os.O_WRONLY)
+    with pytest.raises(OSError, match="earlier versions take"):
+        await mount.files.write(opened.handle, 0, b"4")
+    with pytest.raises(OSError, match="earlier versions take"):
+        await mount.files.set_attributes(before.ino, AttributeChange(size_bytes=1))
+    mount.files.release(opened.handle)
     assert mount.files.lookup(top(mount), name).size_bytes == before.size_bytes
     await mount.files.unlink(top(mount), name)
 
 
 @pytest.mark.parametrize("mount", [control_pb2.DataStoreLimits(quota_bytes=100_000)], indirect=True)
-async def test_an_emptied_file_regains_its_size_although_the_quota_is_spent_meanwhile(
-    mount: Mount, monkeypatch: pytest.MonkeyPatch
+@pytest.mark.parametrize("size_bytes", [0, 1000])
+async def test_a_shortened_file_regains_its_size_although_the_quota_is_spent_meanwhile(
+    mount: Mount, size_bytes: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(store_rules, "WAIT_SECONDS", 0.0)
     ino = await write(mount, b"file", b"1" * 70_000)
     await mount.settled()
-    opened = await mount.files.open(ino, os.O_WRONLY | os.O_TRUNC)
+    opened = await mount.files.open(ino, os.O_WRONLY)
+    await mount.files.set_attributes(ino, AttributeChange(size_bytes=size_bytes))
     await mount.files.write(opened.handle, 0, b"2" * 30_000)
     left = mount.writing._rules._left
-    monkeypatch.setattr(mount.writing._rules, "_left", lambda store: left(store)._replace(left_bytes=-1))
+    monkeypatch.setattr(mount.writing._rules, "_left", lambda store: left(store)._replace(left_bytes=-1, is_spent=True))
     await mount.files.write(opened.handle, 30_000, b"2" * 40_000)
     with pytest.raises(OSError, match="quota"):
         await mount.files.write(opened.handle, 70_000, b"2")

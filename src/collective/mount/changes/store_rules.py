@@ -155,7 +155,7 @@ class StoreRules:
 
         Waits briefly for unsent removals, and calls `reclaim` with the store id meanwhile.
         """
-        if more_bytes < 0 or not self._has_quota(store):
+        if not self._has_quota(store):
             return False
         quota, deadline = self._quotas[store.feed_id], math.inf
         if has_waited := self._clock.monotonic() > quota.valid_until:

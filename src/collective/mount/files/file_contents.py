@@ -213,14 +213,15 @@ class FileContents:
         await self._journal.wait_for_space(anew)
 
     async def _check_size(self, node: Node, size_bytes: int) -> None:
-        """Raises: OSError (EFBIG) for a file that no version could hold, and EDQUOT."""
+        """Raises: OSError (EFBIG) for a file that no version could hold, and EDQUOT. A spent quota refuses the first
+        change of a file, while that is whole; later ones need quota only to make it larger than it was."""
         if node.store_id is not None and node.link_count:
             dirty = self._dirty.get(node.ino)
-            more_bytes = size_bytes - (dirty.size_bytes if dirty is not None else node.size_bytes)
-            if dirty is not None and more_bytes > 0 > dirty.grown_bytes:  # the quota still counts what was cut off
-                more_bytes = max(0, more_bytes + dirty.grown_bytes)
-                if not more_bytes and not dirty.base_limit:
-                    return  # it regains the size that it had when it was emptied, for which the quota was checked
+            # the quota still counts what was cut off
+            counted_bytes = node.size_bytes if dirty is None else max(dirty.size_bytes, base_size(dirty.base))
+            more_bytes = max(0, size_bytes - counted_bytes)
+            if dirty is not None and not more_bytes:
+                return
             if await self._rules.check_quota(self._view.store(node.store_id), more_bytes, self.write_back.drop_removed):
                 await self.acquire_lease(node)  # another mount may have taken the lease meanwhile
         if size_bytes > LARGE_BYTES and node.store_id is not None:
