@@ -29,14 +29,13 @@ def test_status_counts_failed_writes_to_the_journal(federation: Federation, tmp_
 
 def test_a_mount_in_1970_names_the_clock_and_works_once_that_is_set(federation: Federation, tmp_path: Path) -> None:
     alice, clock, content = federation.found(), tmp_path / "clock", os.urandom(100_000)
+    clock.write_text("+0s")
+    alice.prefix = following(clock)
     alice.ok("datastore", "create", "/media")
     alice.start()
     (tmp_path / "film").write_bytes(content)
     alice.ok("put", tmp_path / "film", "/media/film")
-    alice.stop()
     clock.write_text(f"{60 - int(time.time())}s")
-    alice.prefix = following(clock)
-    alice.start()
     (tmp_path / "library").mkdir()
     assert "clock says 1970-01-01" in alice.ok("mount", tmp_path / "library").err
     clock.write_text("+0s")

@@ -1,8 +1,8 @@
 """The journal: what was acknowledged is there after any end, in order, and nothing that was not whole."""
 
 import asyncio
-import itertools
 import errno
+import itertools
 import os
 import shutil
 import threading
