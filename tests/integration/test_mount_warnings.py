@@ -41,3 +41,18 @@ def test_a_mount_in_1970_names_the_clock_and_works_once_that_is_set(federation: 
     clock.write_text("+0s")
     assert (tmp_path / "library/media/film").read_bytes() == content
     (tmp_path / "library/media/note").write_text("written")
+
+
+def test_a_write_that_the_quota_refuses_does_not_show_in_the_file(federation: Federation, tmp_path: Path) -> None:
+    alice, content, film = federation.found(), os.urandom(100_000), tmp_path / "library/media/film"
+    alice.ok("datastore", "create", "/media")
+    alice.start()
+    (tmp_path / "film").write_bytes(content)
+    alice.ok("put", tmp_path / "film", "/media/film")
+    alice.ok("datastore", "set", "/media", "--quota", "50kB")
+    (tmp_path / "library").mkdir()
+    alice.ok("mount", tmp_path / "library")
+    assert film.read_bytes() == content
+    with film.open("r+b", buffering=0) as file, pytest.raises(OSError, match="quota"):
+        file.write(b"x" * 10_000)
+    assert film.read_bytes() == content

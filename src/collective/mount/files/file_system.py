@@ -416,9 +416,13 @@ class FileSystem:
         handle = self._files.handles[number]
         opened = handle.opened
         opened.note_open_finished(number)
-        if opened.node.mode & SET_IDS:
-            await self._content_changes(opened.node, by_root=handle.by_root if by_root is None else by_root)
-        await self._files.write(handle, offset, data, appends=appends)
+        try:
+            if opened.node.mode & SET_IDS:
+                await self._content_changes(opened.node, by_root=handle.by_root if by_root is None else by_root)
+            await self._files.write(handle, offset, data, appends=appends)
+        except BaseException:
+            self._files.invalidate_pages(opened.ino)  # the kernel may keep the refused bytes in its pages
+            raise
         self._kernel_cache.changed_here(opened.ino)
         if handle.flags & os.O_DIRECT and offset < opened.cached_end:
             await self._files.drop_old_pages(opened)
