@@ -16,7 +16,8 @@ from collective.cli import members, mount_flush, mounts, versions
 from collective.core.errors import Unreachable
 from collective.core.observe import SILENT
 from collective.daemon.commands import save_pending
-from collective.daemon.coordinator.services import unsent_bases
+from collective.daemon.coordinator import services
+from collective.daemon.coordinator.services import JournalDiskGauge, unsent_bases
 from collective.daemon.home_folder import HomeFolder
 from collective.health.home_findings import journal_findings
 from collective.mount.journal.directory import (
@@ -93,6 +94,15 @@ def test_the_coordinator_warns_and_goes_on(home: HomeFolder, number: int, bases:
 def test_a_lack_of_descriptors_does_not_hide_an_orphaned_journal(home: HomeFolder) -> None:
     with unreadable(home.mounts, errno.EMFILE), pytest.raises(Unreachable, match="too many files"):
         unfinished_journals(home.mounts)
+
+
+def test_a_slow_disk_fails_no_renewal_of_leases(home: HomeFolder, monkeypatch: pytest.MonkeyPatch) -> None:
+    gauge = JournalDiskGauge(home.mounts)
+    last = gauge.read()
+    monkeypatch.setattr(services, "unless_hung", Mock(side_effect=[TimeoutError(), OSError(errno.EIO, "")]))
+    assert gauge.read() is last
+    with pytest.raises(Unreachable, match="does not tell its free space"):
+        gauge.read()
 
 
 def test_a_mount_does_not_resume_it_as_empty(home: HomeFolder) -> None:

@@ -178,16 +178,26 @@ def unsent_bases(leases: LeaseService, mounts: Path) -> set[bytes] | None:
     return leases.bases if all(isinstance(error, PermissionError) for error in errors) else None
 
 
-def _journal_disk(mounts: Path) -> JournalDisk:
-    """The disk with the journals of a home's mounts. Raises: Unreachable (it does not answer)."""
+@dataclass
+class JournalDiskGauge:
+    """Measures the disk with the journals of a home's mounts, for each renewal of their leases."""
 
-    def measure() -> JournalDisk:
+    mounts: Path
+    _last: JournalDisk | None = None
+
+    def read(self) -> JournalDisk:
+        """The last figures while the disk is slow: a renewal that fails ends all leases of its mount. Raises:
+        Unreachable."""
+        try:
+            self._last = unless_hung(self.mounts, self._measure, LOOP_SECONDS)
+        except OSError as error:
+            if self._last is None or not isinstance(error, TimeoutError):
+                raise disk_failure(error, f"{self.mounts} does not tell its free space") from error
+        return self._last
+
+    def _measure(self) -> JournalDisk:
+        mounts = self.mounts
         return JournalDisk(file_system_name(mounts), *JournalSettings().disk(mounts), journals_bytes(mounts))
-
-    try:
-        return unless_hung(mounts, measure, LOOP_SECONDS)
-    except OSError as error:
-        raise disk_failure(error, f"{mounts} does not tell its free space") from error
 
 
 def build_writing(context: HomeContext, life: Callable[[str], int]) -> WriteServices:
@@ -196,6 +206,7 @@ def build_writing(context: HomeContext, life: Callable[[str], int]) -> WriteServ
     The file `leases-out` exists while mounts may hold leases, so that the next start knows that after a crash.
     """
     leases_out = context.home.path / "leases-out"
+    journal_disk = JournalDiskGauge(context.home.mounts)
 
     def mark(out: bool) -> None:
         if out:
@@ -207,7 +218,7 @@ def build_writing(context: HomeContext, life: Callable[[str], int]) -> WriteServ
         age_seconds = context.nodes.status_age_seconds
         if leases.waiting_bytes and age_seconds > SPACE_SECONDS:  # else the nodes are left alone
             context.nodes.refresh_soon()
-        return space_of(context.nodes.all(), _journal_disk(context.home.mounts), age_seconds)
+        return space_of(context.nodes.all(), journal_disk.read(), age_seconds)
 
     catalog, coordinators = context.catalog, context.coordinators
     journals = JournalWatch(context.home.mounts)
