@@ -8,6 +8,7 @@ import ipaddress
 import json
 import socketserver
 import ssl
+import subprocess
 import threading
 from collections.abc import Iterator
 from email import message_from_bytes, policy
@@ -22,6 +23,7 @@ from cryptography.x509.oid import NameOID
 
 from collective.core.errors import CollectiveError, Misconfigured, Refused, Unreachable
 from collective.core.observe import SILENT
+from collective.daemon import web_requests
 from collective.daemon.alert_senders import AlertSender, alert_senders
 from collective.daemon.config import load_coordinator_config
 from collective.daemon.config_notify import AlertsSection
@@ -288,6 +290,33 @@ def test_a_web_server_that_nobody_vouches_for_is_named_as_such(
         (sender,) = alert_senders(AlertsSection.model_validate({"webhooks": [hook]}))
         with pytest.raises(Unreachable, match="its certificate is not trusted"):
             sender.send(ALERT)
+        answering.join()
+
+
+@pytest.mark.parametrize("receiver", [Mailbox], indirect=True)
+def test_a_ca_of_ones_own_counts_once_the_system_has_it(
+    receiver: Receiver, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Without a restart, wherever this Python keeps its own CAs, and although it names no key usage."""
+    (system := tmp_path / "certs").mkdir()
+    monkeypatch.delenv("SSL_CERT_DIR", raising=False)
+    monkeypatch.setattr(web_requests, "SYSTEM_AUTHORITIES", str(system))
+    make = "req -x509 -newkey ed25519 -nodes"
+    for words in (
+        f"{make} -subj /CN=ca -keyout ca.key -out certs/ca.pem",
+        f"{make} -subj /CN=nas -addext subjectAltName=IP:127.0.0.1 -CA certs/ca.pem -CAkey ca.key -keyout key -out crt",
+        "rehash certs",
+    ):
+        subprocess.run(["openssl", *words.split()], cwd=tmp_path, check=True, capture_output=True)
+    receiver.tls = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+    receiver.tls.load_cert_chain(tmp_path / "crt", tmp_path / "key")
+    (mail,) = alert_senders(email_to(receiver))
+    assert mail.send(ALERT) == ""
+    with Receiver(("127.0.0.1", 0), Hook) as server:
+        server.got, server.socket = [], receiver.tls.wrap_socket(server.socket, server_side=True)
+        answering = threading.Thread(target=server.handle_request)
+        answering.start()
+        assert web_requests.call_web(f"https://127.0.0.1:{server.server_address[1]}/", {}, {}).status == 200
         answering.join()
 
 

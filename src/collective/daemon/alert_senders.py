@@ -4,7 +4,6 @@ Servers must have a certificate that the system trusts. Passwords and tokens are
 """
 
 import smtplib
-import ssl
 from base64 import b64encode
 from collections import Counter
 from collections.abc import Callable, Iterator, Mapping
@@ -20,7 +19,7 @@ from collective.core.disk_errors import HUNG_HINT
 from collective.core.disk_threads import unless_hung
 from collective.core.errors import Misconfigured, Refused
 from collective.daemon.config_notify import TLS_PORT, AlertsSection, EmailConfig, WebhookConfig
-from collective.daemon.web_requests import TIMEOUT_SECONDS, call_web, read_secret, unreachable
+from collective.daemon.web_requests import TIMEOUT_SECONDS, call_web, read_secret, system_trust, unreachable
 from collective.health.alert_messages import Alert, write_webhook
 from collective.net.endpoints import parse_host_port
 
@@ -76,7 +75,7 @@ def _send_email(config: EmailConfig, alert: Alert) -> str:
     message.set_content(alert.text)
     host, port = parse_host_port(config.server)
     host = host.removesuffix(".")  # no certificate names it with the dot
-    trusted, begins_with_tls = ssl.create_default_context(), port == TLS_PORT or config.security == "tls"
+    trusted, begins_with_tls = system_trust(), port == TLS_PORT or config.security == "tls"
     server: smtplib.SMTP | None = None  # until its greeting
     try:
         if begins_with_tls:

@@ -22,6 +22,7 @@ from collective.core.errors import CollectiveError, Misconfigured, Refused, Unre
 
 TIMEOUT_SECONDS = 20.0
 MOST_BYTES = 8 << 20
+SYSTEM_AUTHORITIES = "/etc/ssl/certs"  # where update-ca-certificates puts them; conda's Python does not look there
 
 
 class WebAnswer(NamedTuple):
@@ -49,7 +50,22 @@ class _NoRedirect(urllib.request.HTTPRedirectHandler):
         return None
 
 
-_OPENER = urllib.request.build_opener(_NoRedirect())
+class _Https(urllib.request.HTTPSHandler):
+    """Uses a new context for each call, instead of the one that it is made with."""
+
+    def https_open(self, request: urllib.request.Request) -> http.client.HTTPResponse:
+        return self.do_open(http.client.HTTPSConnection, request, context=system_trust())
+
+
+_OPENER = urllib.request.build_opener(_NoRedirect(), _Https(context=ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)))
+
+
+def system_trust() -> ssl.SSLContext:
+    """Accepts the servers that the system trusts now."""
+    context = ssl.create_default_context()
+    context.load_verify_locations(capath=os.environ.get("SSL_CERT_DIR") or SYSTEM_AUTHORITIES)
+    context.verify_flags &= ~ssl.VERIFY_X509_STRICT  # it refuses the CA that `openssl req -x509` makes
+    return context
 
 
 def call_web(url: str, headers: Mapping[str, str], document: object = None) -> WebAnswer:
