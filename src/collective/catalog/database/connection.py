@@ -38,7 +38,7 @@ from collective.core.disk_errors import disk_error
 from collective.core.errors import CollectiveError, Misconfigured, Unreachable
 from collective.core.file_lookup import exists
 from collective.core.observe import SILENT, Observer
-from collective.core.schema import SCHEMA_VERSION
+from collective.core.schema import SCHEMA_VERSION, database_uri
 from collective.wire import feed_pb2
 
 BUSY_MILLISECONDS = 10_000
@@ -427,7 +427,7 @@ def open_for_reading(path: Path) -> sqlite3.Connection:
     """A connection that cannot write. Raises: Misconfigured."""
     try:
         # not mode=ro: a reader of a WAL file whose writer died must be able to make the shared memory file
-        connection = _connect(f"{path.absolute().as_uri()}?mode=rw", uri=True)
+        connection = _connect(database_uri(path, "rw"), uri=True)
         create_wal_index(path)
         connection.execute(f"PRAGMA busy_timeout = {BUSY_MILLISECONDS}")
         connection.execute("PRAGMA query_only = ON")
