@@ -7,7 +7,9 @@ import shutil
 import threading
 import time
 from collections.abc import Callable
+from concurrent.futures import Future, ThreadPoolExecutor, wait
 from pathlib import Path
+from typing import Any
 from unittest.mock import Mock
 
 import pytest
@@ -227,8 +229,17 @@ async def test_a_read_that_was_given_up_writes_nothing_afterwards(
     assert out == b"film"
 
 
+class QuickThreads(ThreadPoolExecutor):
+    """Done before they are awaited, which then takes no turn of the event loop."""
+
+    def submit(self, *call: Any) -> Future[Any]:
+        wait([done := super().submit(*call)])
+        return done
+
+
+@pytest.mark.parametrize("threads", [ThreadPoolExecutor, QuickThreads])
 async def test_whoever_fills_the_cache_hears_that_its_disk_took_nothing(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, threads: type[ThreadPoolExecutor]
 ) -> None:
     """`warm` would tell somebody who is about to leave that all is here."""
 
@@ -236,6 +247,7 @@ async def test_whoever_fills_the_cache_hears_that_its_disk_took_nothing(
         raise OSError(errno.EDQUOT, "Disk quota exceeded")
 
     monkeypatch.setattr(ReadCache, "write_pages", write)
+    monkeypatch.setattr(disk_cache, "ThreadPoolExecutor", threads)
     cache = open_cache(tmp_path)
     cache.keep_pages(b"name", b"public", b"sealed")
     await cache.has_written(0)

@@ -169,10 +169,12 @@ class DiskCache:
         """Return when at most so much waits to be written. By default the queue then takes all that `warm` has under
         way."""
         if self._queued_bytes > left_bytes or not left_bytes:
-            await asyncio.get_running_loop().run_in_executor(self._writer, lambda: None)
+            # `wait` lets the callbacks of the writes run first, also if the thread is done at once
+            await asyncio.wait([asyncio.get_running_loop().run_in_executor(self._writer, lambda: None)])
 
     async def trim(self) -> None:
         """Finish the writes, and evict now what the next writer would."""
+        await self.has_written(0)
         await asyncio.get_running_loop().run_in_executor(self._writer, self._space.look)
 
     def keep(
