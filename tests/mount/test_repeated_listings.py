@@ -134,6 +134,23 @@ async def test_opening_a_folder_reads_none_of_the_names_whose_removal_is_unsent(
     assert asked.call_count == 1
 
 
+async def test_a_listing_is_cached_until_the_kernel_forgets_one_of_its_entries(home: Home) -> None:
+    """The kernel also forgets each file that is removed or replaced."""
+    mount = await home.mount()
+    files = mount.files
+    parent = (await files.make(top(mount), b"folder", folder())).ino
+    elsewhere = await create(mount, top(mount), b"elsewhere")
+    removed, replaced, kept = [await create(mount, parent, name) for name in (b"a", b"b", b"c")]
+    assert names(mount, parent) == [b"a", b"b", b"c"]
+    await files.unlink(parent, b"a")
+    await files.rename((parent, b"c"), (parent, b"b"), 0)
+    files.forgotten([removed.ino, replaced.ino, elsewhere.ino])
+    assert not files.listings.needs_attributes(files.opendir(parent), 0)
+    assert names(mount, parent) == [b"b"]
+    files.forgotten([kept.ino])
+    assert files.listings.needs_attributes(files.opendir(parent), 0)
+
+
 async def test_what_is_put_into_the_trash_is_listed_in_its_real_folder(home: Home) -> None:
     mount = await home.mount()
     files = mount.files

@@ -220,14 +220,14 @@ class FileSystem:
 
     def forgotten(self, inos: Iterable[int]) -> None:
         """The kernel dropped these inodes: no program has them open or as its working directory."""
-        self.listings.drop_cached()
-        if self._removed:
-            for ino in inos:
-                if self._removed.pop(ino, None):
-                    try:
-                        self._view.get(ino)  # if it is back, the kernel may know it by its new generation
-                    except CollectiveError:
-                        self.generations.pop(ino, None)
+        for ino in inos:
+            if (entry := self._kernel_cache.name_of(ino)) is not None:  # none of a file that was removed here
+                self.listings.drop_cached(entry[0])
+            if self._removed.pop(ino, None):
+                try:
+                    self._view.get(ino)  # if it is back, the kernel may know it by its new generation
+                except CollectiveError:
+                    self.generations.pop(ino, None)
 
     def _added_name(self, parent_ino: int, name: bytes, node: Node) -> Node:
         self.listings.name_changed(parent_ino, name, is_new=True)

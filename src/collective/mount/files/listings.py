@@ -287,11 +287,15 @@ class Listings:
 
     # ------------------------------------------------------------------ repeated listings
 
-    def drop_cached(self) -> None:
-        """The next listings come from the library again, with attributes."""
-        self._cached.clear()
+    def drop_cached(self, ino: int | None = None) -> None:
+        """The next listing of this directory, or of each, comes from the library again, with attributes."""
+        if ino is None:
+            self._cached.clear()
+        else:
+            self._cached.pop(ino, None)
         for handle in self._under_way.values():
-            handle.recording = None
+            if ino in (None, handle.node.ino):
+                handle.recording = None
 
     def _is_recent(self, listing: CachedListing) -> bool:
         """Whether the kernel still has its attributes."""
