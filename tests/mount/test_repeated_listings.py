@@ -151,6 +151,30 @@ async def test_a_listing_is_cached_until_the_kernel_forgets_one_of_its_entries(h
     assert files.listings.needs_attributes(files.opendir(parent), 0)
 
 
+@pytest.mark.parametrize("first", [0, 30])
+async def test_an_rmdir_after_each_removal_does_not_read_the_unsent_ones_again(home: Home, first: int) -> None:
+    """As by `git rm`. The removals begin at the name `first`, and end with those before it."""
+    mount, committer = await mount_of_bob(home)
+    files, parent = mount.files, top(mount)
+    inner = (await files.make(parent, b"folder", folder())).ino
+    left = [b"%02d" % ((first + number) % 60) for number in range(60)]
+    for name in left:
+        await create(mount, inner, name, flags=0)
+    await mount.settled()
+    committer.owner_away = True
+    with patch.object(mount.writing.view.leased, "list", wraps=mount.writing.view.leased.list) as asked:
+        for name in left:
+            with pytest.raises(OSError, match="not empty"):
+                await files.rmdir(parent, b"folder")
+            await files.unlink(inner, name)
+    assert sum(call.args[2] for call in asked.call_args_list) <= 3 * len(left)
+    await create(mount, inner, b"0", flags=0)  # before the name that was found last
+    with pytest.raises(OSError, match="not empty"):
+        await files.rmdir(parent, b"folder")
+    await files.unlink(inner, b"0")
+    await files.rmdir(parent, b"folder")
+
+
 async def test_what_is_put_into_the_trash_is_listed_in_its_real_folder(home: Home) -> None:
     mount = await home.mount()
     files = mount.files

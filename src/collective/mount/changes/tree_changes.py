@@ -14,6 +14,7 @@ from collective.catalog.commit.preconditions import expectation_of
 from collective.catalog.models import DataStore, Node
 from collective.catalog.tree.operations import ROOT_NUMBER
 from collective.core.address import MAX_NAME_BYTES
+from collective.core.bounded_map import BoundedMap
 from collective.core.errors import NotFound
 from collective.mount.changes.commit_policy import Commits, Planned
 from collective.mount.changes.leases import DirectoryKey, Leases
@@ -35,6 +36,7 @@ from collective.mount.writeback.pipeline import WriteBack
 from collective.wire import feed_pb2
 
 MAXIMUM_TARGET_BYTES = 4095
+MOST_NOT_EMPTY = 256  # directories that programs are emptying at one time
 SEEN_POLLS = 200
 SHOWN_POLL_SECONDS = 0.01  # between two checks whether a compare-and-set change is in the database
 
@@ -74,6 +76,7 @@ class TreeChanges:
         self._write_back = write_back
         self._rules = rules
         self._wall_ns = wall_ns
+        self._name_found = BoundedMap[int, bytes](MOST_NOT_EMPTY)  # by directory, the one that prevented its removal
         self.revision = view.revision
         self._places = TrashPlaces(view, self, files, numbers, wall_ns)
         self.is_placeholder = self._places.is_placeholder
@@ -425,8 +428,18 @@ class TreeChanges:
             raise OSError(errno.ENOTDIR, "not a directory")
         if node.store_id != store.feed_id:
             raise OSError(errno.EBUSY, "a DataStore stands here")
-        if self._view.list(node.ino, b"", 1):
+        if self._has_names(node.ino):
             raise OSError(errno.ENOTEMPTY, "the directory is not empty")
+
+    def _has_names(self, ino: int) -> bool:
+        """The search goes on at the name that was found last. `git rm` tries to remove the directory after each file,
+        and a listing from the start reads past every removal that is not committed yet."""
+        after = self._name_found.get(ino, b"")
+        if after and self._find(ino, after) is not None:
+            return True
+        if page := (after and self._view.list(ino, after, 1)) or self._view.list(ino, b"", 1):
+            self._name_found[ino] = page[0][0]
+        return bool(page)
 
     def _check_rename(
         self, store: DataStore, node: Node, existing: Node | None, flags: int, parents: tuple[int, int]
