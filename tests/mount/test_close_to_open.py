@@ -4,10 +4,12 @@ import asyncio
 import os
 import threading
 from types import SimpleNamespace
+from unittest.mock import Mock, patch
 
 import pytest
 from memory_library import ROOT_INO, until
 
+from collective.core.layout import INLINE_LIMIT_BYTES
 from collective.mount.files import open_files
 from collective.mount.files.file_system import FileSystem
 from collective.mount.files.kernel_cache import Invalidation, KernelCache
@@ -172,6 +174,18 @@ async def test_growth_is_withheld_again_after_the_last_writer(mount, names):
     names.replace_content(mount.ino, b"longer still", version=3)
     assert mount.getattr().size_bytes == len(b"longer")
     await mount.files.stop()
+
+
+async def test_an_open_file_s_content_is_looked_up_only_when_its_version_changes(names):
+    """A torrent client has thousands open, and each is compared after every change of the library."""
+    ino, files = names.make_file(b"a", bytes(INLINE_LIMIT_BYTES + 1)), OpenFiles(names, Mock())
+    files.open(names.get(ino), os.O_RDONLY)
+    with patch.object(names, "content", wraps=names.content) as asked:
+        assert not any(files.stale())
+    assert not asked.called
+    names.replace_content(ino, bytes(INLINE_LIMIT_BYTES + 1), version=2)
+    assert [*files.stale()] == [Invalidation(ino)]
+    assert not any(files.stale())
 
 
 async def test_a_mount_that_stops_sends_no_invalidation(mount):

@@ -290,7 +290,8 @@ class OpenFiles:
             elif opened.handles:
                 with suppress(CollectiveError):  # removed, or not readable: its content is the one it had
                     node = self._view.get(opened.ino)
-                    opened.pages_key = self._key(self._view.content(node))
+                    if before != (node.store_id, node.version_id):  # its `content_key`, which spares a query
+                        opened.pages_key = self._key(self._view.content(node))
                     if opened.withheld_growth(node.size_bytes):
                         before = opened.pages_key  # `Growth` drops the pages
             yield None if opened.pages_key in (None, before) else Invalidation(opened.ino)
