@@ -29,6 +29,7 @@ from collective.mount.journal.directory import (
     unreadable_notes,
 )
 from collective.mount.journal.recovery import recover
+from collective.transfer.writes.lease_service import LeaseService
 from collective.wire import control_pb2
 
 
@@ -88,7 +89,16 @@ def test_the_coordinator_warns_and_goes_on(home: HomeFolder, number: int, bases:
         assert (unfinished_journals(home.mounts), journals_bytes(home.mounts)) == ({1: False}, 0)
         (finding,) = journal_findings(home.mounts, unreadable_journals(home.mounts))
         assert finding.kind == "journal-unreadable"
+        (home.mounts / "journal-1/00000001.segment").unlink()
         assert unsent_bases(Mock(bases=set()), home.mounts) == bases
+
+
+def test_no_chunk_is_deleted_between_the_return_of_a_disk_and_the_next_look(home: HomeFolder) -> None:
+    watch, clock = JournalWatch(home.mounts), Mock(monotonic=lambda: 0.0)
+    leases = LeaseService(clock, SILENT, out_before=False, mark=Mock(), space=Mock(), journals=lambda: watch.look(0))
+    with unreadable(home.mounts, errno.ETIMEDOUT):
+        leases.look()
+    assert unsent_bases(leases, home.mounts) is None
 
 
 def test_a_lack_of_descriptors_does_not_hide_an_orphaned_journal(home: HomeFolder) -> None:

@@ -20,7 +20,7 @@ from collective.daemon.mdns import LocalDiscovery
 from collective.daemon.own_disks import is_mounted
 from collective.daemon.write_behind import HOME_WRITES
 from collective.gossip import LAN, WAN, LocalMember
-from collective.mount.journal.directory import JournalWatch, journals_bytes, unreadable_journals
+from collective.mount.journal.directory import JournalWatch, journals_bytes, scan_journals
 from collective.mount.journal.segments import disk_failure
 from collective.mount.journal.space import JournalSettings
 from collective.net.data.responses import DataHandler
@@ -174,8 +174,10 @@ class WriteServices:
 def unsent_bases(leases: LeaseService, mounts: Path) -> set[bytes] | None:
     """`LeaseService.bases`, and None while a journal fails. Another user's journal does not count: it stays unreadable
     when it is empty, and would stop deletion for good."""
-    errors = unreadable_journals(mounts, LOOP_SECONDS).values()
-    return leases.bases if all(isinstance(error, PermissionError) for error in errors) else None
+    is_locked, unreadable = scan_journals(mounts, LOOP_SECONDS)
+    if not all(is_locked.values()):  # orphaned: `leases` may have looked last while the disk did not answer
+        return None
+    return leases.bases if all(isinstance(error, PermissionError) for error in unreadable.values()) else None
 
 
 @dataclass

@@ -100,7 +100,7 @@ class JournalWatch:
 
     def look(self, now: float, timeout_seconds: float | None = None) -> Mapping[int, bool]:
         """An unreadable journal keeps its last state for a while. `now` in monotonic seconds. Raises: Unreachable."""
-        unfinished, unreadable = _scan(self._folder, timeout_seconds)
+        unfinished, unreadable = scan_journals(self._folder, timeout_seconds)
         for error in filter(is_shortage, unreadable.values()):
             raise disk_failure(error, f"the journals in {self._folder} cannot be listed") from error
         self._seen = {
@@ -111,9 +111,9 @@ class JournalWatch:
         return {number: locked for number, (locked, _) in self._seen.items()}
 
 
-def unreadable_journals(folder: Path, timeout_seconds: float | None = None) -> Mapping[Path, OSError]:
+def unreadable_journals(folder: Path) -> Mapping[Path, OSError]:
     """The journals of which this process cannot tell whether they hold anything, or the folder itself."""
-    return _scan(folder, timeout_seconds)[1]
+    return scan_journals(folder)[1]
 
 
 def damage_folders(folder: Path) -> list[Path]:
@@ -140,15 +140,16 @@ def unreadable_notes(folder: Path) -> list[str]:
     ]
 
 
-def _scan(folder: Path, timeout_seconds: float | None) -> tuple[dict[int, bool], dict[Path, OSError]]:
-    """A folder whose disk hangs counts as unreadable. `timeout_seconds`: as `unless_hung` takes them."""
+def scan_journals(folder: Path, timeout_seconds: float | None = None) -> tuple[dict[int, bool], dict[Path, OSError]]:
+    """(`unfinished_journals`, `unreadable_journals`) of one moment. A folder whose disk hangs counts as unreadable.
+    `timeout_seconds`: as `unless_hung` takes them."""
     try:
-        return unless_hung(folder, partial(_scan_journals, folder), timeout_seconds)
+        return unless_hung(folder, partial(_scan, folder), timeout_seconds)
     except OSError as error:
         return {}, {folder: error}
 
 
-def _scan_journals(folder: Path) -> tuple[dict[int, bool], dict[Path, OSError]]:
+def _scan(folder: Path) -> tuple[dict[int, bool], dict[Path, OSError]]:
     unfinished, unreadable = {}, {}
     for path in sorted(_journals(folder)):
         try:
