@@ -75,11 +75,16 @@ async def test_leave_names_it(home: HomeFolder) -> None:
         assert "cannot be read" in str((await service.leave(Mock(), control_pb2.LeaveRequest())).means)
 
 
-async def test_a_command_waits_for_another_users_mount(home: HomeFolder, monkeypatch: pytest.MonkeyPatch) -> None:
+@pytest.mark.parametrize(("number", "is_noted"), [(errno.EACCES, False), (errno.ETIMEDOUT, True)])
+async def test_a_command_waits_for_mounts_and_names_a_journal_that_fails(
+    home: HomeFolder, number: int, is_noted: bool, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    """Another user's journal does not fail."""
     monkeypatch.setattr(mount_flush, "ask_mounts", ask := AsyncMock())
-    with unreadable(home.mounts, errno.EACCES):
+    with unreadable(home.mounts, number):
         await mount_flush.flush_before_put(home, "", Mock(), [b"/media/film"])
     ask.assert_awaited_once()
+    assert ("may not see a mount's unsent changes" in capsys.readouterr().err) == is_noted
 
 
 @pytest.mark.parametrize(("number", "bases"), [(errno.EACCES, set()), (errno.EIO, None), (errno.ENOTCONN, None)])

@@ -12,7 +12,7 @@ from collective.daemon.coordinator_calls import CoordinatorCalls
 from collective.daemon.home_folder import HomeFolder
 from collective.daemon.runtime import run
 from collective.daemon.unsent_changes import read_waiting
-from collective.mount.journal.directory import unfinished_journals, unreadable_journals
+from collective.mount.journal.directory import scan_journals
 from collective.wire import control_pb2
 
 UNSENT_HINT = "`collective pending` lists them with the remedy; until then copy from the mount itself"
@@ -45,7 +45,7 @@ def flush_mounts(
             return await ask_mounts(control, request)
 
     with _noting_unsent(home):
-        if no_writers or _may_have_unsent(home):
+        if _may_have_unsent(home) or no_writers:
             return run(ask())
     return ""
 
@@ -63,7 +63,14 @@ async def flush_before_put(home: HomeFolder, owner: str, control: CoordinatorCal
 
 
 def _may_have_unsent(home: HomeFolder) -> bool:
-    return bool(home.client_name or unfinished_journals(home.mounts) or unreadable_journals(home.mounts))
+    """Prints a note about a journal that fails: after a while the coordinator stops waiting for it."""
+    if home.client_name:
+        return True
+    unfinished, unreadable = scan_journals(home.mounts)
+    for path, error in unreadable.items():
+        if not isinstance(error, PermissionError):  # another user's, which the coordinator can read
+            note(f"{path} cannot be read ({error.strerror}): this command may not see a mount's unsent changes")
+    return bool(unfinished or unreadable)
 
 
 @contextmanager
