@@ -1,7 +1,7 @@
 """What a home keeps of others' files: it stays while it is pinned, and goes along when it is renamed."""
 
 import pytest
-from support.catalogs import FEDERATION, TestFederation, put_versions
+from support.catalogs import FEDERATION, TestFederation, put_film, put_versions, steps
 
 from collective.catalog import datastores, holdings
 from collective.catalog.retention.pins import missing_versions, pin, pinned, pinned_versions, unpin
@@ -68,3 +68,15 @@ def test_unpinning_a_folder_leaves_only_what_was_pinned_separately(
         pin(alice.writer, alice.reader.tree.resolve(path))
     assert unpin(alice.writer, alice.reader.tree.resolve(b"/media"))
     assert {one.path for one in pinned(alice.writer)} == left
+
+
+@pytest.mark.parametrize("ask", [pinned_versions, missing_versions])
+def test_a_pin_is_searched_without_reading_the_rest_of_its_datastore(federation: TestFederation, ask) -> None:
+    alice = federation.catalogs["alice"]
+    store = datastores.create_datastore(alice.writer, b"/media", feed_pb2.MEDIA, 1, {}).feed_id
+    put_film(alice, b"/media/films/one.mkv", [alice.own_domain])
+    pin(alice.writer, alice.reader.tree.resolve(b"/media/films"))
+    (one,) = pinned(alice.writer)
+    few = steps(alice, lambda: ask(alice.writer, one))
+    put_versions(alice, store, 100, [alice.own_domain])
+    assert 0 < steps(alice, lambda: ask(alice.writer, one)) < 2 * few

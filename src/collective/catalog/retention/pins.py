@@ -16,10 +16,11 @@ from collective.catalog.tree.operations import ROOT_NUMBER
 
 _KEY = "pin "  # then the store's number and the inode's, in `meta`
 _EXPLICIT, _INHERITED = 1, 2  # its values: the user named it, or a folder around this DataStore
+# CROSS JOIN keeps SQLite from reading all names for each inode below, and all inodes for each pin.
 _CONTENTS_BELOW = (
     "WITH RECURSIVE below (number) AS (SELECT ?2 UNION"
-    " SELECT l.inode FROM below b JOIN links l ON l.store = ?1 AND l.parent = b.number)"
-    " SELECT i.version_id, i.size_bytes FROM below b JOIN inodes i ON i.store = ?1 AND i.number = b.number"
+    " SELECT l.inode FROM below b CROSS JOIN links l ON l.store = ?1 AND l.parent = b.number)"
+    " SELECT i.version_id, i.size_bytes FROM below b CROSS JOIN inodes i ON i.store = ?1 AND i.number = b.number"
     " WHERE i.version_id IS NOT NULL"
 )
 
