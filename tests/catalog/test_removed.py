@@ -4,7 +4,7 @@ import stat
 from functools import partial
 
 import pytest
-from support.catalogs import TestFederation, commit_path, operation_id, plan_path, put, tree_of
+from support.catalogs import TestFederation, commit_path, operation_id, plan_path, put, steps, tree_of
 
 from collective.catalog import Catalog, datastores, rights
 from collective.catalog.commit import outbox
@@ -724,3 +724,15 @@ def test_beyond_the_limit_of_renames_the_past_has_the_latest_names(
     assert [name for name, _ in past.list(past.resolve(b"/photos").ino)] == [b"old"]
     (note,) = past.notes
     assert "latest names" in note
+
+
+def test_listing_the_trash_takes_work_in_proportion_to_its_files(alice: Catalog) -> None:
+    put(alice, b"/photos/many/0")
+    for doubling in range(7):
+        copy = control_pb2.CopyPath(source=b"/photos/many", destination=b"/photos/copy", recursive=True)
+        commit_path(alice, operation_id(), copy, "")
+        move = control_pb2.MovePath(source=b"/photos/copy", destination=b"/photos/many/half %d" % doubling)
+        commit_path(alice, operation_id(), move, "")
+    remove(alice, b"/photos/many")
+    assert 0 < steps(alice, lambda: list_removed(alice.writer, b"/", "")) < 128 * 500
+    assert [item.files for item in list_removed(alice.writer, b"/", "")] == [128]

@@ -161,8 +161,8 @@ def _path_in(writer: FeedWriter, store: DataStore, folder: int) -> bytes:
 def _below(writer: FeedWriter, store: DataStore, number: int) -> tuple[int, int]:
     """(files, plain bytes) that went with an inode, itself included."""
     ((files, size_bytes),) = writer.database.rows(
-        "WITH RECURSIVE below(n) AS (VALUES(?3) UNION SELECT g.inode FROM gone g JOIN below ON g.parent = n"
-        f" WHERE g.store = ?1) SELECT {COUNT_FILES}, sum(h.size_bytes) FROM below JOIN gone g"
+        "WITH RECURSIVE below(n) AS (VALUES(?3) UNION SELECT g.inode FROM below CROSS JOIN gone g ON g.parent = n"
+        f" WHERE g.store = ?1) SELECT {COUNT_FILES}, sum(h.size_bytes) FROM below CROSS JOIN gone g"
         f" ON g.store = ?1 AND g.inode = n {_KEPT}",
         store.store_number,
         store.feed_id,
