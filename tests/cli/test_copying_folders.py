@@ -287,6 +287,30 @@ def test_a_source_that_is_missing_keeps_no_other_back(library: Library, source: 
     assert [path.name for path in source.iterdir()] == ["open"]
 
 
+def test_small_files_that_are_named_one_by_one_share_an_entry(library: Library, source: Path) -> None:
+    def entries() -> int:
+        with Home(library.home).reading() as reader:
+            return reader.head(reader.tree.datastore_at(b"/media")[0].feed_id).seq
+
+    for name in "abcdefgh":
+        (source / name).write_text(name)
+    library.run("mkdir", "/media/all")
+    before = entries()
+    assert library.told("put", *source.iterdir(), "/media/all")["files"] == 8
+    assert entries() <= before + 2  # one may lease inode numbers
+    assert library.run("ls", "/media/all").stdout.split() == [*"abcdefgh"]
+
+
+@pytest.mark.parametrize("obstacle", [("mkdir",), ("datastore", "create")])
+def test_a_named_file_that_fails_keeps_no_other_back(library: Library, source: Path, obstacle: tuple[str]) -> None:
+    for name in "abc":
+        (source / name).write_text(name)
+    library.run(*obstacle, "/media/b")
+    told = library.told("put", *sorted(source.iterdir()), "/media/", fails=True)
+    assert (told["files"], told["failed"]) == (2, [str(source / "b")])
+    assert library.run("ls", "/media").stdout.split() == ["a", "b/", "c"]
+
+
 def test_paths_that_no_shell_has_completed(library: Library, source: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """`~` in quotes or behind `=`, and `..`, which is no name to store a folder under."""
     (source / "inside").mkdir()

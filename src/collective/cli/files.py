@@ -1,10 +1,13 @@
 """`put | get | warm`: the commands that move the contents of files."""
 
 import os
+import stat
 import sys
+from collections import deque
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, suppress
 from functools import cache, partial
+from itertools import batched, groupby
 from pathlib import Path
 
 import click
@@ -22,7 +25,7 @@ from collective.core.printable import printable
 from collective.core.processes import is_suspended
 from collective.core.sizes import format_count, format_size
 from collective.daemon.commands.get import GetResult, get_path
-from collective.daemon.commands.many_files import Advance, Failures
+from collective.daemon.commands.many_files import PORTION_BYTES, PORTION_FILES, Advance, Failures
 from collective.daemon.commands.put import put_path
 from collective.daemon.commands.put_options import ABOUT_ONE_FILE, PutOptions, PutResult
 from collective.daemon.commands.warm import WarmResult, warm_path
@@ -114,26 +117,30 @@ def put(
     results: list[PutResult] = []
     failed_sources = Failures()
     problems: dict[str, CollectiveError] = {}  # one that holds for all sources is printed once
-    for source in sources:
-        path = folder
-        if (address.endswith("/") or len(sources) > 1) and source.name not in ("", ".."):
-            path = path.rstrip(b"/") + b"/" + source.name.encode(errors="surrogateescape")
-        result = None
+    is_into = address.endswith("/") or len(sources) > 1
+    waiting = deque([(one,) for one in sources] if move else _batches(sources))
+    while waiting:
+        batch, result = waiting.popleft(), None
         if moved := next((one for one in problems.values() if one.hint == MOVED), None):
-            failed_sources.add(source, moved)
+            for source in batch:
+                failed_sources.add(source, moved)
             continue
+        paths = {source: _path_inside(folder, source) if is_into else folder for source in batch}
         try:
-            with _progress_bar(source.name, quiet) as advance:
-                result = run(put_path(home, source, path, owner, options, advance, SystemClock(), flush))
+            with _progress_bar(batch[0].name if len(batch) == 1 else f"{len(batch)} files", quiet) as advance:
+                result = run(put_path(home, paths, owner, options, advance, SystemClock(), flush))
             results.append(result)
             if not wants_json():
                 _print_put(result)
             _check_level(result, address, level)
             _check_all_done(result)
         except ABOUT_ONE_FILE as error:
+            if result is None and len(batch) > 1:  # one by one, to find the source at fault
+                waiting.extendleft((one,) for one in reversed(batch))
+                continue
             problems.setdefault(str(error), error)
             if result is None:
-                failed_sources.add(source, error)
+                failed_sources.add(batch[0], error)
         except Unreachable as error:
             if error.hint in ("", MAY_BE_DONE):
                 error.hint = "see `collective status`, then type the same command again: it sends only what is missing"
@@ -146,6 +153,24 @@ def put(
         for problem in others:
             print_error(problem)
         raise last
+
+
+def _batches(sources: Sequence[Path]) -> Iterator[tuple[Path, ...]]:
+    """Consecutive small files together, other sources alone: a batch takes 40 ms for its connections and entry."""
+
+    def is_small(source: Path) -> bool:
+        with suppress(OSError):
+            return stat.S_ISREG((status := source.stat()).st_mode) and status.st_size < PORTION_BYTES
+        return False
+
+    for are_small, alike in groupby(sources, is_small):
+        yield from batched(alike, PORTION_FILES if are_small else 1, strict=False)
+
+
+def _path_inside(folder: bytes, source: Path) -> bytes:
+    if source.name in ("", ".."):
+        return folder
+    return folder.rstrip(b"/") + b"/" + source.name.encode(errors="surrogateescape")
 
 
 def _note_waiting(reason: str) -> None:

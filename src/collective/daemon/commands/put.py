@@ -9,10 +9,10 @@ Small files go in portions: one upload ticket, one connection and one commit for
 import asyncio
 import os
 import stat
-from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, field
-from itertools import groupby
+from itertools import chain, groupby
 from pathlib import Path
 
 from collective.catalog import DataStore, Reader
@@ -58,23 +58,22 @@ class _CommittedBatch:
 
 async def put_path(
     home: Home,
-    source: Path,
-    path: bytes,
+    sources: Mapping[Path, bytes],
     owner: str,
     options: PutOptions,
     advance: Advance,
     clock: Clock,
     flush_mounts: Callable[[CoordinatorCalls, Iterable[bytes]], Awaitable[None]],
 ) -> PutResult:
-    """Store a file, or a folder with everything below.
+    """Store a file, a folder with everything below, or several files (not with `move`), each at its path.
     `flush_mounts` waits for what mounts have not sent at the paths that will be written.
 
-    A file that cannot be stored does not keep the others of its folder from it. Raises: NotFound, Refused, Conflict,
-    Full, Unreachable.
+    A file that cannot be stored does not keep the others from it. Raises: NotFound, Refused, Conflict, Full,
+    Unreachable.
     """
     result = PutResult()
     level_timeout_seconds = options.level_timeout_seconds
-    removal = None
+    source, named, removal = next(iter(sources)), set(sources.values()), None
     if options.move:
         check_may_move(source, home.path)
         removal = SourceRemoval(result.left_out, options.removed_links)
@@ -82,7 +81,8 @@ async def put_path(
     if not options.destinations:
         with home.reading() as reader:
             options.destinations.update(datastores_by_path(reader, owner))
-    files = await asyncio.to_thread(Spool, home.path, read_tree(source, path, result.left_out, result.failures, judge))
+    trees = (read_tree(one, path, result.left_out, result.failures, judge) for one, path in sources.items())
+    files = await asyncio.to_thread(Spool, home.path, chain.from_iterable(trees))
     progress = Progress(sum(file.size_bytes for file in files), advance)
     needs_node = any(file.size_bytes > INLINE_LIMIT_BYTES for file in files)
     async with open_control(home, need_running=needs_node) as control, open_read_side(home, clock) as side:
@@ -100,7 +100,7 @@ async def put_path(
             for store, part in parts:
                 put = _Put(control, side, store, owner, options, result, progress, removal, level_timeout_seconds)
                 if options.exact and store.readable:
-                    await put.prepare_exact(file for file in part if file.path != path)
+                    await put.prepare_exact(file for file in part if file.path not in named)
                 stored += await put.run(part)
         result.notes += result.replaced.notes()
         if removal is not None:
@@ -108,7 +108,7 @@ async def put_path(
             result.removed, result.kept = removal.removed, removal.kept
             if not (result.kept or result.failures.errors) and (left := await asyncio.to_thread(removal.leftover)):
                 result.notes.append(f"{source} still has files that came meanwhile or were left out, such as {left}")
-        if not files[0].is_folder and result.failures.errors:
+        if len(files) == 1 and not files[0].is_folder and result.failures.errors:
             raise result.failures.errors[0][1]
         result.seconds = clock.monotonic() - began
         if result.refused_by_members or (result.staged and options.level is None):
