@@ -13,7 +13,7 @@ from collective.catalog.commit.inode_numbers import add_numbers
 from collective.catalog.deleted_datastores import bring_datastore_back, delete_datastore
 from collective.catalog.models import Inline, folder_entries
 from collective.catalog.queries.past_tree import PastTree
-from collective.catalog.requests import packed_map, second_names, versions
+from collective.catalog.requests import packed_map, removed, second_names, versions
 from collective.catalog.requests.planner import PAGE_NAMES, Planner
 from collective.catalog.requests.removed import list_removed
 from collective.catalog.requests.second_names import ENTRIES_BEFORE
@@ -736,3 +736,15 @@ def test_listing_the_trash_takes_work_in_proportion_to_its_files(alice: Catalog)
     remove(alice, b"/photos/many")
     assert 0 < steps(alice, lambda: list_removed(alice.writer, b"/", "")) < 128 * 500
     assert [item.files for item in list_removed(alice.writer, b"/", "")] == [128]
+
+
+@pytest.mark.parametrize("asked", [b"/photos/2026", b"/photos/2026/summer", b"/photos/2026/summer/one.jpg"])
+def test_later_removals_elsewhere_do_not_hide_the_trash_of_a_path(
+    alice: Catalog, monkeypatch: pytest.MonkeyPatch, asked: bytes
+) -> None:
+    monkeypatch.setattr(removed, "MAX_LISTED", 2)
+    remove(alice, b"/photos/2026/summer/one.jpg")
+    for name in b"ab":
+        put(alice, b"/photos/2027/%c" % name)
+        remove(alice, b"/photos/2027/%c" % name)
+    assert [item.path for item in list_removed(alice.writer, asked, "")] == [b"/photos/2026/summer/one.jpg"]

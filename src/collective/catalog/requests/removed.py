@@ -4,10 +4,12 @@ What was removed together is restored together: removals inside a folder with pa
 file that was removed from it weeks before stays removed.
 """
 
+import json
 import stat
 from array import array
 from collections import defaultdict
 from collections.abc import Iterator, Sequence
+from functools import cache, partial
 from itertools import islice
 from shlex import quote
 from typing import Any, NamedTuple
@@ -62,6 +64,7 @@ _KEPT = (
 
 # With a plain `g.parent = ?` SQLite reads all that was removed from the tree.
 _IN_FOLDER = "g.inode IN (SELECT inode FROM gone WHERE store = ?1 AND parent = {})"
+_IN_FOLDERS = "g.inode IN (SELECT inode FROM gone WHERE store = ?1 AND parent IN (SELECT value FROM json_each(?4)))"
 
 # (name, inode, when, by whom, content, size, the inode that has the name now)
 _GoneRow = tuple[bytes, int, int, str, bytes | None, int, int | None]
@@ -114,19 +117,29 @@ def _missing(writer: FeedWriter, store: DataStore, asked: bytes) -> Iterator[tup
     """The removed inodes that are missing from their paths, each with its folder's path inside the DataStore.
 
     If another folder has taken a removed folder's name, the result has the children that the new one lacks instead.
-    Removed folders above the path `asked` are also replaced by their children.
+    Removed folders above the path `asked` are also replaced by their children; those beside it are left out.
     """
-    folders: dict[int, bytes] = {}
-    for parent, *row in _gone_rows(
-        writer, store, "EXISTS (SELECT 1 FROM inodes p WHERE p.store = g.store AND p.number = g.parent)", "g.parent"
-    ):
-        if parent not in folders:
-            folders[parent] = _path_in(writer, store, parent) if parent != ROOT_NUMBER else b""
-        waiting = [(folders[parent], tuple(row))]
+
+    def is_near(path: bytes) -> bool:
+        return path_covers(b"/" + asked, b"/" + path) or path_covers(b"/" + path, b"/" + asked)
+
+    path_of = cache(partial(_path_in, writer, store))
+    standing = "EXISTS (SELECT 1 FROM inodes p WHERE p.store = g.store AND p.number = g.parent)"
+    if asked:  # removals elsewhere must not count towards `MAX_LISTED`
+        query = f"SELECT DISTINCT g.parent FROM gone g {_KEPT} WHERE g.store = ?1 AND {standing}"
+        parents = writer.database.column(query, store.store_number, store.feed_id)
+        near = json.dumps([parent for parent in parents if is_near(path_of(parent))])
+        top = _gone_rows(writer, store, _IN_FOLDERS, "g.parent", near)
+    else:
+        top = _gone_rows(writer, store, standing, "g.parent")
+    for parent, *row in top:
+        waiting = [(path_of(parent), tuple(row))]
         while waiting:
             folder, item = waiting.pop()
             name, gone, _, _, stored, _, existing = item
             inside = b"/".join(filter(None, [folder, name]))
+            if not is_near(inside):
+                continue
             mode = (existing and committed_mode(writer, store, existing)) or 0
             if asked.startswith(inside + b"/") or (stat.S_ISDIR(mode) and had_children(writer.reader, store, gone)):
                 rows = _gone_rows(writer, store, _IN_FOLDER.format("?4"), "?5", gone, existing)
@@ -136,7 +149,7 @@ def _missing(writer: FeedWriter, store: DataStore, asked: bytes) -> Iterator[tup
 
 
 def _gone_rows(
-    writer: FeedWriter, store: DataStore, condition: str, folder_now: str, *more: int
+    writer: FeedWriter, store: DataStore, condition: str, folder_now: str, *more: int | str
 ) -> list[tuple[Any, ...]]:
     """Newest first. Not files whose name another file has now: they are its earlier versions."""
     existing = f"(SELECT l.inode FROM links l WHERE l.store = g.store AND l.parent = {folder_now} AND l.name = g.name)"
