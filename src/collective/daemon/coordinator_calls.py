@@ -1,7 +1,7 @@
 """This home's programs call their own coordinator by gRPC: over its Unix socket, or over the network."""
 
 import contextlib
-from collections.abc import AsyncIterator, Awaitable, Callable
+from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
@@ -21,6 +21,9 @@ lazy from collective.net.rpc.client import Channels
 CALL_TIMEOUT_SECONDS = 60.0
 SOCKET_SECONDS = 3.0  # for a process that listens there to answer
 MAY_BE_DONE = "it may have been done, or a part of it: when the coordinator answers again, look before you repeat it"
+
+type Connect = Callable[[Sequence[str]], Awaitable[tuple[str, bool]]]
+"""Tries all places. Returns the one to call, and whether it connected. Raises: Unreachable (no answer in time)."""
 
 
 @dataclass(frozen=True)
@@ -77,15 +80,24 @@ async def over_socket(path: Path) -> AsyncIterator[CoordinatorCalls | None]:
 async def over_network(
     credentials: Credentials,
     trust: TrustStore,
-    choose: Callable[[Channels, FederatedAddress], Awaitable[str]],
+    places: Sequence[str],
+    connect_seconds: float,
+    choose: Callable[[Sequence[str], Connect], Awaitable[str]] | None = None,
     service: str = "Control",
 ) -> AsyncIterator[CoordinatorCalls]:
-    """As the component that `credentials` belong to, at the place that `choose` returns. Raises: Unreachable."""
+    """As the component that `credentials` belong to, at the first of the places that connects, or at the one that
+    `choose` returns. Raises: Unreachable."""
     coordinator = FederatedAddress("coord", credentials.identity.member_domain)
     connector = Connector(small_calls=True)  # a laptop's VPN may lose large packets
     channels = Channels(credentials, trust, connector)
+    first_place = partial(channels.first_place, coordinator, timeout_seconds=connect_seconds)
+
+    async def connect(among: Sequence[str]) -> tuple[str, bool]:
+        place = await first_place(among)
+        return place, await channels.connects(coordinator, place, connect_seconds)
+
     try:
-        place = await choose(channels, coordinator)
+        place = await (choose(places, connect) if choose else first_place(places))
         unary, stream = partial(channels.unary, coordinator, place), partial(channels.stream, coordinator, place)
         yield CoordinatorCalls(unary, stream, service)
     finally:

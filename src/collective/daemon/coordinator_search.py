@@ -11,12 +11,11 @@ from functools import partial
 
 from cryptography.hazmat.primitives.hashes import SHA256
 
-from collective.core.address import FederatedAddress
 from collective.core.backoff import Backoff
 from collective.core.clock import Clock
 from collective.core.errors import CollectiveError, Misconfigured, Unreachable
 from collective.daemon.certificates import renew_if_ended
-from collective.daemon.coordinator_calls import CoordinatorCalls, over_network
+from collective.daemon.coordinator_calls import Connect, CoordinatorCalls, over_network
 from collective.daemon.home import Home
 from collective.daemon.home_folder import HomeFolder
 from collective.daemon.runtime import output_of
@@ -27,7 +26,6 @@ from collective.net.endpoints import parse_host_port
 from collective.net.packet_size import open_socket
 from collective.net.racing import first_to_succeed
 from collective.wire import feed_pb2
-lazy from collective.net.rpc.client import Channels
 
 SEARCH_SECONDS = 15.0  # for a process that loads what speaks mDNS
 GREETING_SECONDS = 10.0
@@ -84,25 +82,25 @@ class CoordinatorSearch:
                 return places
         return await self._search(places)
 
-    async def choose(self, places: Sequence[str], channels: Channels, coordinator: FederatedAddress) -> str:
+    async def choose(self, places: Sequence[str], connect: Connect) -> str:
         """The one of `places_for_one_try` that connects. If other machines accept connections there, it searches.
         Without success: a place where a call tells why. Raises: Unreachable (no answer in time)."""
 
-        async def connect(among: Sequence[str]) -> tuple[str, bool]:
-            place = await channels.first_place(coordinator, among, GREETING_SECONDS)
-            if is_connected := await channels.connects(coordinator, place, GREETING_SECONDS):
+        async def attempt(among: Sequence[str]) -> tuple[str, bool]:
+            place, is_connected = await connect(among)
+            if is_connected:
                 self.found(place)
             return place, is_connected
 
         async def elsewhere() -> str:
             if not self._has_searched:
                 with contextlib.suppress(Unreachable):
-                    place, is_connected = await connect([one for one in await self._search([]) if one not in places])
+                    place, is_connected = await attempt([one for one in await self._search([]) if one not in places])
                     return place if is_connected else ""
             return ""
 
         try:
-            place, is_connected = await connect(places)
+            place, is_connected = await attempt(places)
         except Unreachable:
             if found := await elsewhere():
                 return found
@@ -146,5 +144,5 @@ async def open_remote_control(home: HomeFolder, name: str, clock: Clock) -> Asyn
     places = await search.places_for_one_try()
     await renew_if_ended(credentials, home.identity, places, clock)
     trust.set_root(credentials.root)
-    async with over_network(credentials, trust, partial(search.choose, places)) as calls:
+    async with over_network(credentials, trust, places, GREETING_SECONDS, search.choose) as calls:
         yield calls

@@ -197,10 +197,7 @@ class Registration:
         else:
             # a coordinator of an earlier release
             async with over_network(
-                self.credentials,
-                self.trust,
-                lambda channels, peer: channels.first_place(peer, known, TIMEOUT_SECONDS),
-                "Membership",
+                self.credentials, self.trust, known, TIMEOUT_SECONDS, service="Membership"
             ) as calls:
                 reply = await calls.call(request, control_pb2.RegisterNodeReply, timeout_seconds=TIMEOUT_SECONDS)
         self.policy.update(_signing_key(reply.signing_certificate, self.credentials), reply.policy_epoch)
