@@ -1,8 +1,4 @@
-"""The event loop of every process: uvloop's, with two faults corrected.
-
-When a peer resets a connection before `create_connection(sock=…)` has resumed, uvloop 0.23 closes the descriptor and
-leaves its number in the socket object. That closes the number again when it is collected, and by then it belongs to
-another connection, a database or gRPC. Source: uvloop's loop.pyx; its issue 738 is the same fault on cancellation.
+"""The event loop of every process: uvloop's, with name lookups of its own.
 
 libuv runs two name lookups at a time, and uvloop's `sock_connect` queues there even with a numeric address. While a
 name server is silent no connection would be made at all, and the loop would not close.
@@ -19,8 +15,7 @@ import uvloop
 
 
 class EventLoop(uvloop.Loop):
-    """Only the transport closes the descriptor of a socket that is given to `create_connection`, and no lookup waits
-    for another."""
+    """No lookup waits for another."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -55,12 +50,3 @@ class EventLoop(uvloop.Loop):
         """It needs a further thread. Without one, the interpreter joins the executor's when it exits."""
         with contextlib.suppress(RuntimeError):
             await super().shutdown_default_executor(*arguments)
-
-    async def create_connection(self, *arguments: Any, sock: socket.socket | None = None, **options: Any) -> Any:
-        """Detaches `sock`, whether or not the connection is made."""
-        connect: Any = super().create_connection
-        try:
-            return await connect(*arguments, sock=sock, **options)
-        finally:
-            if sock is not None:
-                sock.detach()
