@@ -28,7 +28,7 @@ from collective.admission import (
 )
 from collective.admission.admitting_home import check_holds_root, holds_root
 from collective.admission.invite_commands import MAX_GRANTS
-from collective.admission.join_by_code import Offer, judge_offer, question_about, read_reply, request_to_join
+from collective.admission.join_by_code import Offer, judge_offer, question_about, request_to_join
 from collective.catalog import datastores, maintenance
 from collective.catalog.deleted_datastores import bring_datastore_back, delete_datastore
 from collective.catalog.invites import invites_of
@@ -53,7 +53,7 @@ from collective.identity import (
 )
 from collective.identity.invite_code import InviteKeys, invite_keys, parse_invite_code
 from collective.identity.keys import CURRENT_ROOT, FIRST_ROOT
-from collective.net.data.guests import LENGTH, MAX_CONNECTIONS, GuestService
+from collective.net.data.guests import LENGTH, MAX_CONNECTIONS, GuestService, read_reply
 from collective.net.methods import GUEST, Caller
 from collective.wire import admission_pb2, control_pb2, feed_pb2
 

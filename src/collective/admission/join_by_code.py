@@ -14,13 +14,12 @@ from cryptography.hazmat.primitives.asymmetric.ec import EllipticCurvePrivateKey
 from cryptography.hazmat.primitives.hashes import SHA256
 from cryptography.hazmat.primitives.serialization import Encoding
 from cryptography.x509.oid import NameOID
-from google.protobuf.message import DecodeError
 
 from collective.admission.member_keys import request_member_ca
 from collective.admission.offline_join import FORMAT, parse_form
 from collective.core.address import named_member
 from collective.core.clock import SKEW_HINT
-from collective.core.errors import CollectiveError, Corrupt, Misconfigured, NotFound, Refused, error_named
+from collective.core.errors import CollectiveError, Misconfigured, NotFound, Refused
 from collective.core.file_lookup import exists
 from collective.core.sizes import format_skew
 from collective.identity import (
@@ -36,6 +35,7 @@ from collective.identity import (
 from collective.identity.certificates import X509_ERRORS, parse_certificate
 from collective.identity.invite_code import InviteKeys
 from collective.identity.renewal import read_successor
+from collective.net.data.guests import read_reply
 from collective.net.tls import Chain
 from collective.wire import admission_pb2
 
@@ -69,17 +69,6 @@ class Offer:
 def question_about(keys: InviteKeys) -> bytes:
     """What to ask a home first."""
     return admission_pb2.GuestRequest(invite_id=keys.id).SerializeToString()
-
-
-def read_reply(raw: bytes) -> admission_pb2.GuestReply:
-    """Raises: Corrupt, and what the home that answered raised."""
-    try:
-        reply = admission_pb2.GuestReply.FromString(raw)
-    except DecodeError as error:
-        raise Corrupt("the answer is not a coordinator's") from error
-    if reply.HasField("error"):
-        raise error_named(reply.error.kind, reply.error.message[:1000], reply.error.hint[:1000])
-    return reply
 
 
 def judge_offer(keys: InviteKeys, raw: bytes, chain: Chain, now: float) -> Offer:

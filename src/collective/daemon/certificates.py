@@ -19,10 +19,9 @@ from collective.core.sizes import format_skew
 from collective.identity import Credentials, TrustStore, save_certificate
 from collective.identity.certificates import parse_certificate
 from collective.identity.renewal import sign_renewal, take_authorities
-from collective.net.data.guests import ask_first_as_guest
+from collective.net.data.guests import ask_first_as_guest, read_reply
 from collective.net.endpoints import parse_host_port
 from collective.wire import admission_pb2
-lazy from collective.admission.join_by_code import read_reply  # loads the catalogue, which a node does without
 
 CHECK_SECONDS = 60.0  # a certificate is due 30 days before it expires
 CLOCK_SECONDS = 4.0  # check sooner when the clock is stepped, as often after a boot, or a certificate is invalid

@@ -22,7 +22,6 @@ from collective.admission.join_by_code import (
     check_bundle,
     judge_offer,
     question_about,
-    read_reply,
     request_to_enrol,
     request_to_join,
     take_new_key,
@@ -53,7 +52,7 @@ from collective.identity import (
 from collective.identity.certificates import parse_certificate
 from collective.identity.invite_code import InviteKeys
 from collective.identity.keys import CURRENT_ROOT, FIRST_ROOT
-from collective.net.data.guests import ask_as_guest, ask_first_as_guest
+from collective.net.data.guests import ask_as_guest, ask_first_as_guest, read_reply
 from collective.net.endpoints import DEFAULT_PORT, join_host_port, kind_of_address, parse_host_port
 from collective.net.racing import first_to_succeed
 from collective.wire import admission_pb2, feed_pb2

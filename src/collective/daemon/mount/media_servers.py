@@ -51,6 +51,10 @@ class MediaServers:
     _changed: asyncio.Event = field(default_factory=asyncio.Event)
     _tops: set[int] = field(default_factory=set)  # the folders that the top of a merged mount united at the last look
 
+    def __post_init__(self) -> None:
+        if self.servers:
+            _ = call_web  # loaded now: before the first change, an upgrade may replace the program's files
+
     def changed(self) -> None:
         """The library did."""
         self._changed.set()

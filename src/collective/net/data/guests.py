@@ -16,8 +16,10 @@ from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass
 from functools import partial
 
+from google.protobuf.message import DecodeError
+
 from collective.core.clock import Clock
-from collective.core.errors import CollectiveError, Corrupt, Refused, Unreachable
+from collective.core.errors import CollectiveError, Corrupt, Refused, Unreachable, error_named
 from collective.core.observe import Observer
 from collective.core.rare_events import RareEvents
 from collective.core.tasks import Tasks
@@ -27,6 +29,7 @@ from collective.net.host_names import HOST_NAMES
 from collective.net.packet_size import open_socket
 from collective.net.racing import first_to_succeed
 from collective.net.tls import PROXY_HINT, Chain, dns_silence, handshake_error, peer_chain, stalled_handshake
+from collective.wire import admission_pb2
 
 MAX_QUESTION_BYTES = 16 << 10
 MAX_ANSWER_BYTES = 16 << 20
@@ -122,6 +125,17 @@ async def ask_as_guest(host: str, port: int, question: bytes) -> tuple[bytes, Ch
     """
     connection = await _connect(host, port)
     return await connection.ask(question), connection.chain
+
+
+def read_reply(raw: bytes) -> admission_pb2.GuestReply:
+    """Raises: Corrupt, and what the home that answered raised."""
+    try:
+        reply = admission_pb2.GuestReply.FromString(raw)
+    except DecodeError as error:
+        raise Corrupt("the answer is not a coordinator's") from error
+    if reply.HasField("error"):
+        raise error_named(reply.error.kind, reply.error.message[:1000], reply.error.hint[:1000])
+    return reply
 
 
 async def ask_first_as_guest[Answer](
