@@ -4,6 +4,7 @@ import asyncio
 import contextlib
 import ctypes
 import gc
+import importlib
 import json
 import logging
 import os
@@ -79,6 +80,8 @@ def logging_failure(home: Path, process: str) -> Iterator[None]:
     """Queue what a long-lived process writes to stderr, and log the error that ends it: the command prints that to
     stderr, which `collective logs` may not see."""
     queue_stderr()
+    with contextlib.suppress(ImportError):  # `traceback` loads it at its first use, which fails without a descriptor
+        importlib.import_module("_colorize")
     try:
         yield
     except Exception as error:

@@ -33,7 +33,9 @@ def _look_up(domain: str) -> list[str]:
         lifetime = TURNS * TIMEOUT_SECONDS * len(resolver.nameservers[:MAX_SERVERS])
         answer = resolver.resolve(f"_collective._tcp.{domain}.", "SRV", lifetime=lifetime, raise_on_no_answer=False)
         records = [record for record in list(answer)[:MAX_RECORDS] if isinstance(record, SRV)]
-    except DNSException, OSError:
+    except OSError:  # first and alone: without a free descriptor, naming DNSException fails too
+        records = []
+    except DNSException:
         records = []
     if not records:
         return [f"{domain}:{DEFAULT_PORT}"]
