@@ -18,6 +18,7 @@ from collective.cli.lazy import LazyGroup
 from collective.cli.printing import print_error, print_usage, say
 from collective.core.disk_errors import THREADS_HINT, disk_error, failed_file
 from collective.core.errors import CollectiveError, Misconfigured, NotFound, Refused, codes_of
+from collective.core.late_imports import import_failure
 from collective.core.pasted import option_words
 lazy from collective.cli.arguments import note_older_coordinator, note_other_home
 lazy from collective.cli.mounted_paths import hint_for_mounted  # no command that works waits for it
@@ -157,7 +158,7 @@ def _explain(error: Exception, words: Sequence[str]) -> CollectiveError:
         for word in filter(re.compile("[\udc80-\udcff]").search, words):  # how Python reads bytes that are no text
             return Refused(f"{os.fsencode(word).decode(errors='backslashreplace')} is not UTF-8 text")
     hint = "set COLLECTIVE_DEBUG=1 and run it again to see where; please report it"
-    return CollectiveError(f"internal error: {type(error).__name__}: {error}", hint)
+    return import_failure(error) or CollectiveError(f"internal error: {type(error).__name__}: {error}", hint)
 
 
 def _hint_for_foreign_files(error: BaseException | None) -> str:

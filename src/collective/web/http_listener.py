@@ -9,10 +9,11 @@ import importlib
 import os
 import socket
 from collections.abc import AsyncIterator, Iterable, Set
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, closing, suppress
 
 from collective.core.backoff import Backoff
 from collective.core.errors import Conflict, Unreachable
+from collective.core.late_imports import UPGRADE_HINT, import_failure
 from collective.core.observe import Observer
 from collective.core.tasks import end_all
 from collective.net.endpoints import join_host_port, parse_host_port
@@ -22,6 +23,7 @@ from collective.web.sources import StatusSources
 DEFAULT_HTTP_PORT = 9090
 DEFAULT_HTTP = f"127.0.0.1:{DEFAULT_HTTP_PORT}"
 WAITING_CONNECTIONS = 64
+REQUEST_SECONDS = 5.0  # for a visitor's request, while the server cannot be loaded
 FIRST_RETRY_SECONDS, LAST_RETRY_SECONDS = 1.0, 300.0  # after the server failed to load; each failure is logged
 
 
@@ -66,5 +68,18 @@ async def _serve(listening: socket.socket, sources: StatusSources, names: Set[st
             server = await asyncio.to_thread(importlib.import_module, "collective.web.server")
             await server.serve(listening, sources, names)
         except Exception as error:  # descriptors, threads or memory may be short for a moment
-            observer.error("http.failed", error=f"{type(error).__name__}: {error}")
+            hint = UPGRADE_HINT if import_failure(error) else ""
+            observer.error("http.failed", error=f"{type(error).__name__}: {error}", hint=hint)
+            if hint:
+                with suppress(OSError), closing(await asyncio.start_server(_name_remedy, sock=listening.dup())):
+                    await asyncio.sleep(pause.next())
+                    continue
         await asyncio.sleep(pause.next())
+
+
+async def _name_remedy(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+    """Answer a visitor, who would otherwise wait for ever."""
+    with closing(writer), suppress(OSError, EOFError, asyncio.LimitOverrunError):
+        await asyncio.wait_for(reader.readuntil(b"\r\n\r\n"), REQUEST_SECONDS)
+        writer.write(b"HTTP/1.0 503 Service Unavailable\r\n\r\n")
+        writer.write(f"The web server cannot be loaded: {UPGRADE_HINT}\n".encode())

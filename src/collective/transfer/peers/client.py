@@ -17,6 +17,7 @@ from google.protobuf.message import Message
 
 from collective.core.address import FederatedAddress
 from collective.core.errors import CollectiveError, Unreachable
+from collective.core.late_imports import import_failure
 from collective.core.sizes import KIB
 from collective.net.calls import BodyMethod, PeerMethod
 from collective.net.data.connection import DataConnection
@@ -55,7 +56,13 @@ class PeerCalls:
 
     @cached_property
     def channels(self) -> Channels:
-        return self.open_channels()
+        """Loads gRPC. Raises: Unreachable if that fails, so that a reader turns to other holders."""
+        try:
+            return self.open_channels()
+        except Exception as error:
+            if failure := import_failure(error):
+                raise Unreachable(f"{failure.message}; {failure.hint}").local() from error  # logs drop a holder's hint
+            raise
 
     async def close_channels(self) -> None:
         """End the calls by gRPC, if there were any."""
