@@ -32,7 +32,6 @@ from collective.identity import PeerIdentity, TrustStore, load_certificate
 from collective.net.data.dial import Dialer
 from collective.net.endpoints import parse_endpoint
 from collective.net.paths.table import PathTable
-from collective.net.rpc import client  # noqa: F401  # `PeerCalls` would load it late, perhaps after an upgrade
 from collective.transfer.nodes.absent_nodes import long_absent_nodes, nodes_on_record
 from collective.transfer.nodes.chunk_guard import ChunkGuard
 from collective.transfer.nodes.directory import NodeDirectory

@@ -37,6 +37,7 @@ from collective.net.data.guests import GuestService
 from collective.net.data.server import DataServer
 from collective.net.endpoints import is_loopback, join_host_port, parse_host_port, reached_from_here
 from collective.net.listeners import ports_named_by
+from collective.net.rpc import client  # noqa: F401  # `PeerCalls` would load it late, perhaps after an upgrade
 from collective.net.rpc.server import RpcServer
 from collective.transfer.nodes.record import EmbeddedNode
 from collective.web import SharedReport, StatusSources
