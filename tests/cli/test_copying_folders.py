@@ -57,6 +57,10 @@ class Library:
     def told(self, *words: object, fails: bool = False) -> Any:
         return json.loads(self.run(*words, "--json", fails=fails).stdout.splitlines()[-1])
 
+    def entries(self) -> int:
+        with Home(self.home).reading() as reader:
+            return reader.head(reader.tree.datastore_at(b"/media")[0].feed_id).seq
+
 
 @pytest.fixture
 def library(tmp_path: Path) -> Iterator[Library]:
@@ -287,28 +291,40 @@ def test_a_source_that_is_missing_keeps_no_other_back(library: Library, source: 
     assert [path.name for path in source.iterdir()] == ["open"]
 
 
-def test_small_files_that_are_named_one_by_one_share_an_entry(library: Library, source: Path) -> None:
-    def entries() -> int:
-        with Home(library.home).reading() as reader:
-            return reader.head(reader.tree.datastore_at(b"/media")[0].feed_id).seq
-
-    for name in "abcdefgh":
+@pytest.mark.parametrize("options", [(), ("--move",)])
+def test_small_files_that_are_named_one_by_one_share_an_entry(
+    library: Library, source: Path, options: tuple[str]
+) -> None:
+    for name in "abcdefg":
         (source / name).write_text(name)
+    os.link(source / "a", source / "h")
     library.run("mkdir", "/media/all")
-    before = entries()
-    assert library.told("put", *source.iterdir(), "/media/all")["files"] == 8
-    assert entries() <= before + 2  # one may lease inode numbers
+    before = library.entries()
+    told = library.told("put", *options, *source.iterdir(), "/media/all")
+    assert (told["files"], told["removed"]) == (8, 8 * len(options))
+    assert library.entries() <= before + 2  # one may lease inode numbers
     assert library.run("ls", "/media/all").stdout.split() == [*"abcdefgh"]
 
 
+@pytest.mark.parametrize("options", [(), ("--move",)])
 @pytest.mark.parametrize("obstacle", [("mkdir",), ("datastore", "create")])
-def test_a_named_file_that_fails_keeps_no_other_back(library: Library, source: Path, obstacle: tuple[str]) -> None:
+def test_a_named_file_that_fails_keeps_no_other_back(
+    library: Library, source: Path, obstacle: tuple[str], options: tuple[str]
+) -> None:
     for name in "abc":
         (source / name).write_text(name)
     library.run(*obstacle, "/media/b")
-    told = library.told("put", *sorted(source.iterdir()), "/media/", fails=True)
-    assert (told["files"], told["failed"]) == (2, [str(source / "b")])
+    told = library.told("put", *options, *sorted(source.iterdir()), "/media/", fails=True)
+    assert (told["files"], told["removed"], told["failed"]) == (2, 2 * len(options), [str(source / "b")])
     assert library.run("ls", "/media").stdout.split() == ["a", "b/", "c"]
+
+
+def test_a_link_among_named_files_is_not_moved(library: Library, source: Path) -> None:
+    for name in "ac":
+        (source / name).write_text(name)
+    (source / "b").symlink_to("c")
+    told = library.told("put", "--move", *sorted(source.iterdir()), "/media/", fails=True)
+    assert (told["removed"], told["failed"]) == (2, [str(source / "b")])
 
 
 def test_paths_that_no_shell_has_completed(library: Library, source: Path, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -25,7 +25,7 @@ from collective.core.printable import printable
 from collective.core.processes import is_suspended
 from collective.core.sizes import format_count, format_size
 from collective.daemon.commands.get import GetResult, get_path
-from collective.daemon.commands.many_files import PORTION_BYTES, PORTION_FILES, Advance, Failures
+from collective.daemon.commands.many_files import PORTION_BYTES, PORTION_FILES, Advance, Failures, portions
 from collective.daemon.commands.put import put_path
 from collective.daemon.commands.put_options import ABOUT_ONE_FILE, PutOptions, PutResult
 from collective.daemon.commands.warm import WarmResult, warm_path
@@ -118,7 +118,7 @@ def put(
     failed_sources = Failures()
     problems: dict[str, CollectiveError] = {}  # one that holds for all sources is printed once
     is_into = address.endswith("/") or len(sources) > 1
-    waiting = deque([(one,) for one in sources] if move else _batches(sources))
+    waiting = deque(_batches(sources, move=move))
     while waiting:
         batch, result = waiting.popleft(), None
         if moved := next((one for one in problems.values() if one.hint == MOVED), None):
@@ -155,16 +155,20 @@ def put(
         raise last
 
 
-def _batches(sources: Sequence[Path]) -> Iterator[tuple[Path, ...]]:
-    """Consecutive small files together, other sources alone: a batch takes 40 ms for its connections and entry."""
+def _batches(sources: Sequence[Path], *, move: bool) -> Iterator[Sequence[Path]]:
+    """Consecutive small files together, other sources alone: a batch takes 40 ms for its connections and entry.
+    That of a move is one portion, so that it cannot fail with some sources removed, and can be repeated."""
 
-    def is_small(source: Path) -> bool:
+    @cache
+    def size_of(source: Path) -> int:
         with suppress(OSError):
-            return stat.S_ISREG((status := source.stat()).st_mode) and status.st_size < PORTION_BYTES
-        return False
+            if stat.S_ISREG((status := source.stat()).st_mode):
+                return status.st_size
+        return PORTION_BYTES
 
-    for are_small, alike in groupby(sources, is_small):
-        yield from batched(alike, PORTION_FILES if are_small else 1, strict=False)
+    for are_small, alike in groupby(sources, lambda source: size_of(source) < PORTION_BYTES):
+        for batch in batched(alike, PORTION_FILES if are_small else 1, strict=False):
+            yield from portions(batch, size_of) if move else [batch]
 
 
 def _path_inside(folder: bytes, source: Path) -> bytes:

@@ -65,7 +65,7 @@ async def put_path(
     clock: Clock,
     flush_mounts: Callable[[CoordinatorCalls, Iterable[bytes]], Awaitable[None]],
 ) -> PutResult:
-    """Store a file, a folder with everything below, or several files (not with `move`), each at its path.
+    """Store a file, a folder with everything below, or several files, each at its path.
     `flush_mounts` waits for what mounts have not sent at the paths that will be written.
 
     A file that cannot be stored does not keep the others from it. Raises: NotFound, Refused, Conflict, Full,
@@ -75,7 +75,8 @@ async def put_path(
     level_timeout_seconds = options.level_timeout_seconds
     source, named, removal = next(iter(sources)), set(sources.values()), None
     if options.move:
-        check_may_move(source, home.path)
+        for one in sources:
+            check_may_move(one, home.path)
         removal = SourceRemoval(result.left_out, options.removed_links)
     judge = judge_own_folders(home, source)
     if not options.destinations:
@@ -96,6 +97,8 @@ async def put_path(
             parts, existing = by_datastore(side, files, owner)
         finally:  # a rename may be why a path lies in no DataStore
             check_destinations(files, options.destinations, datastores_by_path(side.reader, owner))
+        if removal is not None and len(sources) > 1 and len(parts) > 1:  # a later part may fail as a whole
+            raise Refused("these files go into several DataStores", "move them one at a time")
         with _reporting_early_end(removal, result, options.on_stopped):
             for store, part in parts:
                 put = _Put(control, side, store, owner, options, result, progress, removal, level_timeout_seconds)
