@@ -31,11 +31,20 @@ from collective.cli.times import note_what_is_gone
 from collective.core.errors import Misconfigured, Refused, Unreachable
 from collective.core.timestamps import EARLIEST_NS
 from collective.daemon.commands import fetch_file, get, local_tree, many_files, put, put_contents, source_removal
+from collective.daemon.commands.control import new_commit
 from collective.daemon.home import Home
 from collective.daemon.home_folder import HomeFolder
 from collective.daemon.runtime import SystemClock, run
+from collective.net.methods import Caller
 from collective.transfer.api import path_changes
-from collective.wire.control_pb2 import AwaitLevelReply, CommitReply, EmptyTrashReply, EmptyTrashRequest
+from collective.wire.control_pb2 import (
+    AwaitLevelReply,
+    CommitReply,
+    CommitRequest,
+    EmptyTrashReply,
+    EmptyTrashRequest,
+    MakeDirectory,
+)
 
 YEAR_1601_NS = -11_644_473_600 * 10**9
 LONG_NAME = "漢" * 83 + ".mkv"  # 253 bytes
@@ -325,6 +334,62 @@ def test_a_link_among_named_files_is_not_moved(library: Library, source: Path) -
     (source / "b").symlink_to("c")
     told = library.told("put", "--move", *sorted(source.iterdir()), "/media/", fails=True)
     assert (told["removed"], told["failed"]) == (2, [str(source / "b")])
+
+
+def test_names_in_one_folder_are_made_and_removed_together(library: Library, monkeypatch: pytest.MonkeyPatch) -> None:
+    paths, before = [f"/media/in/{number}" for number in range(20)], library.entries()
+    library.run("mkdir", "-p", *paths)
+    assert len(library.told("ls", "/media/in")["files"]) == 20
+    library.run("rm", *paths)
+    assert library.told("ls", "/media/in")["files"] == []
+    assert library.entries() <= before + 3  # one may lease inode numbers
+
+
+@pytest.mark.parametrize(
+    ("words", "said", "left"),
+    [
+        ("rm /media/a /media/x /media/c", "there is no /media/x", "b/ c/ d/"),
+        ("rm /media/a /media/a/ /media/c", "there is no /media/a", "b/ c/ d/"),
+        ("rm /media/a /media/b /media/c", "/media/b is not empty", "b/ c/ d/"),
+        ("rm /media/a typo /media/c", "not a path", "b/ c/ d/"),
+        ("rm -r /media/a /media/d /media/c", "/media/d is a DataStore", "b/ c/ d/"),
+        ("rm -r /media/a /media/b /media/b/in /media/c", "there is no folder /media/b", "c/ d/"),
+        ("rm /media/b/in /media/b /media/a", "", "c/ d/"),
+        ("mkdir /media/e /media/a /media/f", "/media/a is there already", "a/ b/ c/ d/ e/"),
+        ("mkdir /media/e /media/f /media/e /media/g", "/media/e is there already", "a/ b/ c/ d/ e/ f/"),
+        ("mkdir -p /media/e /media/a /media/e /media/d /media/f", "", "a/ b/ c/ d/ e/ f/"),
+    ],
+)
+def test_names_are_changed_in_order_up_to_the_first_error(library: Library, words: str, said: str, left: str) -> None:
+    library.run("mkdir", "/media/a", "/media/b", "/media/b/in", "/media/c")
+    library.run("datastore", "create", "/media/d")
+    assert said in str(library.run(*words.split(), fails=bool(said)).exception)
+    assert library.run("ls", "/media").stdout.split() == left.split()
+
+
+def test_a_removal_that_append_only_refuses_ends_rm(library: Library, source: Path) -> None:
+    for name, text in (("a", ""), ("b", "kept"), ("c", "")):
+        (source / name).write_text(text)
+    library.run("put", source, "/media")
+    library.run("datastore", "set", "/media", "--append-only")
+    library.run("rm", "/media/a", "/media/b", "/media/c", fails=True)
+    assert library.run("ls", "/media").stdout.split() == ["b", "c"]
+
+
+def test_mkdir_p_goes_on_when_another_makes_one_of_its_folders(
+    library: Library, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    plan = path_changes.PathChangeService._plan
+
+    async def overtaken(service: path_changes.PathChangeService, request: CommitRequest, actor: str) -> Any:
+        monkeypatch.undo()
+        planned = await plan(service, request, actor)
+        await service.commit(Caller(identity=None), new_commit(make_directory=MakeDirectory(path=b"/media/b")))
+        return planned
+
+    monkeypatch.setattr(path_changes.PathChangeService, "_plan", overtaken)
+    library.run("mkdir", "-p", "/media/a", "/media/b", "/media/c")
+    assert library.run("ls", "/media").stdout.split() == ["a/", "b/", "c/"]
 
 
 def test_paths_that_no_shell_has_completed(library: Library, source: Path, monkeypatch: pytest.MonkeyPatch) -> None:

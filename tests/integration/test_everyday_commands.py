@@ -114,10 +114,12 @@ def test_a_removal_does_not_go_on_in_the_datastore_that_takes_the_path(homes, tm
     commit = module.commit
 
     def swap_afterwards(*arguments, **more):
-        commit(*arguments, **more)
+        reply = commit(*arguments, **more)
         alice.ok("datastore", "rename", "/media", "/old")
         alice.ok("datastore", "rename", "/other", "/media")
+        return reply
 
+    monkeypatch.setattr(names, "PATHS_AT_ONCE", 1)
     monkeypatch.setattr(module, "commit", swap_afterwards)
     assert "has left its DataStore" in str(CliRunner().invoke(collective, alice._words(*words)).exception)
     assert alice.ok("ls", "/media").out.split() == alice.ok("ls", "/old").out.split() == ["film"]
@@ -139,13 +141,13 @@ def test_a_removal_that_waits_for_the_mounts_does_not_follow_the_path(homes, tmp
 
 
 def test_rm_spares_a_datastore_that_takes_a_free_path_meanwhile(homes, monkeypatch) -> None:
-    alice, place_of = homes[0], names.place_of
+    alice, path_and_owner = homes[0], names.path_and_owner
 
     def rename_first(*arguments):
         alice.ok("datastore", "rename", "/media", "/free")
-        return place_of(*arguments)
+        return path_and_owner(*arguments)
 
-    monkeypatch.setattr(names, "place_of", rename_first)
+    monkeypatch.setattr(names, "path_and_owner", rename_first)
     assert "has left its DataStore" in str(CliRunner().invoke(collective, alice._words("rm", "/free/film")).exception)
     assert alice.ok("ls", "/free").out.split() == ["film"]
 

@@ -1,21 +1,28 @@
 """`ls | rm | mv | mkdir`: commands on names alone, which only ask the home's coordinator."""
 
 import json
+import posixpath
 import stat
 import sys
+from collections.abc import Callable, Sequence
+from contextlib import suppress
+from itertools import takewhile
 
 import click
 from google.protobuf.message import Message
 
 from collective.cli.arguments import current_folder, shown_name
-from collective.cli.calls import commit, list_datastores, locate, place_of, places_of, stream
+from collective.cli.calls import commit, list_datastores, locate, member_domains, place_of, places_of, stream
 from collective.cli.printing import fields_of, json_option, note, say, wants_json
 from collective.cli.times import at_option, note_what_is_gone, shown_minute
-from collective.core.errors import moved_error
+from collective.core.address import path_and_owner
+from collective.core.errors import Refused, moved_error
 from collective.core.printable import exact_text
 from collective.core.sizes import format_size
 from collective.daemon.home_folder import HomeFolder
 from collective.wire import control_pb2
+
+PATHS_AT_ONCE = 256  # planned in 20 to 60 ms; a call of its own costs each path 15 ms
 
 
 @click.command()
@@ -89,17 +96,39 @@ def rm(addresses: tuple[str, ...], recursive: bool, dry_run: bool) -> None:
     """Remove files and folders. `collective trash restore` brings them back."""
     home = current_folder()
     stores = list_datastores(home)  # a rename meanwhile must not redirect a removal
-    for address in addresses:
-        path, owner = place_of(home, address)
+
+    def remove(path: bytes, owner: str, more: list[bytes]) -> int:
         removal = control_pb2.RemovePath(path=path, owner=owner, recursive=recursive)
         if dry_run:
             commit(home, is_large=True, check_removal=removal)  # refused as the removal would be
             _print_removal(home, path, owner)
-        else:
-            store, _ = locate(stores, path, owner)
-            if store is None and locate(list_datastores(home), path, owner)[0]:
-                raise moved_error()
-            commit(home, is_large=recursive, store_id=store.feed_id if store else b"", remove_path=removal)
+            return 0
+        store, _ = locate(stores, path, owner)
+        if store is None and locate(list_datastores(home), path, owner)[0]:
+            raise moved_error()
+        removal.more_paths.extend(takewhile(lambda other: locate(stores, other, owner)[0] is store, more))
+        return commit(home, is_large=recursive, store_id=store.feed_id if store else b"", remove_path=removal).more_done
+
+    _change_each(home, addresses, remove)
+
+
+def _change_each(home: HomeFolder, addresses: Sequence[str], change: Callable[[bytes, str, list[bytes]], int]) -> None:
+    """Change the addresses in order, up to the first error. `change` takes a path, its owner and the paths that follow
+    in the same folder, and returns how many of those it has done too."""
+    domains = member_domains(home) if any("@" in address for address in addresses) else set()
+    done, offered = 0, PATHS_AT_ONCE
+    while done < len(addresses):
+        path, owner = path_and_owner(addresses[done], domains)
+        more = []
+        with suppress(Refused):  # a mistyped address fails in its turn
+            for address in addresses[done + 1 : done + offered]:
+                other, other_owner = path_and_owner(address, domains)
+                if (posixpath.dirname(other), other_owner) != (posixpath.dirname(path), owner):
+                    break
+                more.append(other)
+        count = 1 + change(path, owner, more)
+        done += count
+        offered = min(2 * count, PATHS_AT_ONCE)  # the mounts look up each path that is offered, also in vain
 
 
 def _print_removal(home: HomeFolder, path: bytes, owner: str) -> None:
@@ -138,6 +167,9 @@ def mv(source: str, destination: str) -> None:
 def mkdir(addresses: tuple[str, ...], parents: bool) -> None:
     """Create folders."""
     home = current_folder()
-    for address in addresses:
-        path, owner = place_of(home, address)
-        commit(home, make_directory=control_pb2.MakeDirectory(path=path, owner=owner, mode=0o755, parents=parents))
+
+    def make(path: bytes, owner: str, more: list[bytes]) -> int:
+        folders = control_pb2.MakeDirectory(path=path, owner=owner, mode=0o755, parents=parents, more_paths=more)
+        return commit(home, make_directory=folders).more_done
+
+    _change_each(home, addresses, make)

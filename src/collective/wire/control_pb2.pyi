@@ -1868,24 +1868,30 @@ Global___PutMany: _TypeAlias = PutMany  # noqa: Y015
 
 @_typing.final
 class RemovePath(_message.Message):
+    """`more_paths`, here and in MakeDirectory: to be changed likewise, in order. CommitReply's `more_done` says how many were."""
+
     DESCRIPTOR: _descriptor.Descriptor
 
     PATH_FIELD_NUMBER: _builtins.int
     OWNER_FIELD_NUMBER: _builtins.int
     RECURSIVE_FIELD_NUMBER: _builtins.int
+    MORE_PATHS_FIELD_NUMBER: _builtins.int
     path: _builtins.bytes
     owner: _builtins.str
     recursive: _builtins.bool
+    @_builtins.property
+    def more_paths(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]: ...
     def __init__(
         self,
         *,
         path: _builtins.bytes = ...,
         owner: _builtins.str = ...,
         recursive: _builtins.bool = ...,
+        more_paths: _abc.Iterable[_builtins.bytes] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["owner", b"owner", "path", b"path", "recursive", b"recursive"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["more_paths", b"more_paths", "owner", b"owner", "path", b"path", "recursive", b"recursive"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1924,10 +1930,13 @@ class MakeDirectory(_message.Message):
     OWNER_FIELD_NUMBER: _builtins.int
     MODE_FIELD_NUMBER: _builtins.int
     PARENTS_FIELD_NUMBER: _builtins.int
+    MORE_PATHS_FIELD_NUMBER: _builtins.int
     path: _builtins.bytes
     owner: _builtins.str
     mode: _builtins.int
     parents: _builtins.bool
+    @_builtins.property
+    def more_paths(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]: ...
     def __init__(
         self,
         *,
@@ -1935,10 +1944,11 @@ class MakeDirectory(_message.Message):
         owner: _builtins.str = ...,
         mode: _builtins.int = ...,
         parents: _builtins.bool = ...,
+        more_paths: _abc.Iterable[_builtins.bytes] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["mode", b"mode", "owner", b"owner", "parents", b"parents", "path", b"path"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["mode", b"mode", "more_paths", b"more_paths", "owner", b"owner", "parents", b"parents", "path", b"path"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -2219,6 +2229,7 @@ class CommitReply(_message.Message):
     CHANGES_FIELD_NUMBER: _builtins.int
     REFUSED_BY_MEMBERS_FIELD_NUMBER: _builtins.int
     REPORT_FIELD_NUMBER: _builtins.int
+    MORE_DONE_FIELD_NUMBER: _builtins.int
     store_id: _builtins.bytes
     version_id: _builtins.bytes
     level: _builtins.str
@@ -2229,6 +2240,8 @@ class CommitReply(_message.Message):
     """that it came down to; an inode's copy with its extended attributes is one"""
     refused_by_members: _builtins.bool
     """no other home will take it; a note says why"""
+    more_done: _builtins.int
+    """how many of `more_paths`, from the first on, are done too; 0 if it was sent again"""
     @_builtins.property
     def position(self) -> _feed_pb2.Position: ...
     @_builtins.property
@@ -2251,10 +2264,11 @@ class CommitReply(_message.Message):
         changes: _builtins.int = ...,
         refused_by_members: _builtins.bool = ...,
         report: Global___RestoreReport | None = ...,
+        more_done: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["position", b"position", "report", b"report"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["changes", b"changes", "level", b"level", "notes", b"notes", "position", b"position", "refused_by_members", b"refused_by_members", "report", b"report", "staged", b"staged", "store_id", b"store_id", "version_id", b"version_id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["changes", b"changes", "level", b"level", "more_done", b"more_done", "notes", b"notes", "position", b"position", "refused_by_members", b"refused_by_members", "report", b"report", "staged", b"staged", "store_id", b"store_id", "version_id", b"version_id"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

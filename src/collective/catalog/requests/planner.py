@@ -42,6 +42,7 @@ class Plan:
     changes: Sequence[submit_pb2.StagedOperation] = ()
     copied_xattrs: int = 0
     report: control_pb2.RestoreReport | None = None
+    more_done: int = 0  # how many of the request's `more_paths` it covers
 
     @property
     def count(self) -> int:
@@ -108,13 +109,13 @@ class Planner:
         self.content_bytes = 0  # of all operations so far
         self.report: control_pb2.RestoreReport | None = None
 
-    def plan(self) -> Plan:
+    def plan(self, more_done: int = 0) -> Plan:
         """The collected operations. The last one, which was asked for, carries the request's id."""
         if self._numbers:
             add_numbers(self.writer, self.store.feed_id, self._numbers)
         if self.changes:
             self.changes[-1].operation.id.random = self._random
-        return Plan(self.store, self.changes, self._copied_xattrs, self.report)
+        return Plan(self.store, self.changes, self._copied_xattrs, self.report, more_done)
 
     def add(self, **change: object) -> submit_pb2.StagedOperation:
         """One more operation. Raises: Corrupt, for a copy of a damaged content."""

@@ -177,7 +177,7 @@ class PathChangeService:
                 if attempt == TRIES - 1:
                     raise Conflict(missed.message, behind or "it is being changed right now; try again") from None
             except _PartDone as missed:
-                if attempt == TRIES - 1 or not request.HasField("put_many"):
+                if attempt == TRIES - 1 or not (request.HasField("put_many") or request.make_directory.parents):
                     removes = request.HasField("remove_path") or request.HasField("restore_at")
                     raise Conflict(missed.message, (behind or missed.hint) + MOVED_OUT * removes) from None
                 # the new plan covers only the rest: its operations differ, so they need other ids
@@ -453,7 +453,7 @@ def _reply(
 
 def _planned_reply(request: control_pb2.CommitRequest, plan: Plan) -> control_pb2.CommitReply:
     reply = _reply(request, plan.store)
-    reply.MergeFrom(control_pb2.CommitReply(changes=plan.count, report=plan.report))
+    reply.MergeFrom(control_pb2.CommitReply(changes=plan.count, report=plan.report, more_done=plan.more_done))
     return reply
 
 
