@@ -2,6 +2,7 @@
 
 import stat
 from functools import partial
+from unittest.mock import Mock
 
 import pytest
 from support.catalogs import TestFederation, commit_path, operation_id, plan_path, put, steps, tree_of
@@ -712,6 +713,24 @@ def test_many_hard_links_are_restored_in_steps(alice: Catalog) -> None:
     plan = Planner(alice.writer, alice.reader.datastores()[0], operation_id(), "", 0)
     assert {len(plan.changes) for _ in second_names.bring_names_alone(plan, [], [], b"")} == {0, PAGE_NAMES}
     assert len(plan.changes) == len(paths)
+
+
+@pytest.mark.parametrize("path", [b"/photos/new", b"/photos/new/typo"])
+def test_entries_older_than_a_folder_are_not_searched_for_its_hard_links(
+    alice: Catalog, monkeypatch: pytest.MonkeyPatch, path: bytes
+) -> None:
+    put(alice, b"/photos/new/file")
+    monkeypatch.setattr(second_names, "parse_entry", parsed := Mock(wraps=second_names.parse_entry))
+    with pytest.raises(NotFound):
+        bring_back(alice, path)
+    assert parsed.call_count == 1
+
+
+def test_a_file_is_restored_with_one_pass_over_its_entry(alice: Catalog, monkeypatch: pytest.MonkeyPatch) -> None:
+    remove(alice, b"/photos/2026/summer")
+    monkeypatch.setattr(removed, "removed_links", searched := Mock(wraps=removed.removed_links))
+    bring_back(alice, b"/photos/2026/summer/one.jpg")
+    searched.assert_not_called()
 
 
 def test_beyond_the_limit_of_renames_the_past_has_the_latest_names(

@@ -343,6 +343,9 @@ def test_names_in_one_folder_are_made_and_removed_together(library: Library, mon
     library.run("rm", *paths)
     assert library.told("ls", "/media/in")["files"] == []
     assert library.entries() <= before + 3  # one may lease inode numbers
+    monkeypatch.setattr(trash, "list_datastores", listed := Mock(wraps=trash.list_datastores))
+    assert library.run("trash", "restore", *paths[:2]).stdout.count("Restored") == 2
+    assert listed.call_count == 1
 
 
 @pytest.mark.parametrize(

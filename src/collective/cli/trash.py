@@ -72,22 +72,23 @@ def restore(addresses: tuple[str, ...], destination: str) -> None:
     if destination and len(addresses) > 1:
         raise click.UsageError("--as takes one ADDRESS")
     home = current_folder()
+    if destination:
+        path, target, owner = places_of(home, addresses[0], destination, RESTORE_THEN_COPY)
+        shown = f"{addresses[0]} into {destination}" if destination.endswith("/") else destination
+        _restore(home, shown, path, owner, target)
+        return
+    datastores = list_datastores(home)
     for address in addresses:
-        if destination:
-            path, target, owner = places_of(home, address, destination, RESTORE_THEN_COPY)
-            shown = f"{address} into {destination}" if destination.endswith("/") else destination
-            _restore(home, shown, path, owner, target)
-        else:
-            _restore_in_place(home, address)
+        _restore_in_place(home, address, datastores)
 
 
-def _restore_in_place(home: HomeFolder, address: str) -> None:
+def _restore_in_place(home: HomeFolder, address: str, datastores: Sequence[control_pb2.DataStoreInfo]) -> None:
     """Bring back what was removed at an address, or last from inside it, in every readable DataStore there.
 
     Raises: NotFound, Conflict (nothing came back), Refused.
     """
     path, owner = place_of(home, address)
-    stores = by_path(list_datastores(home), owner)
+    stores = by_path(datastores, owner)
     below = [place for place, store in stores.items() if store.readable and place.startswith(path.rstrip(b"/") + b"/")]
     if below:
         flush_mounts(home, path, owner, awaits_uploads=False)

@@ -276,7 +276,7 @@ class _Restore:
 
     def bring_tree(self, top: Kept, names: list[bytes]) -> Iterator[None]:
         """Restore `top` and everything below it at a path, skipping the names that are taken."""
-        for links in removed_links(self._plan, self._changes):
+        for links in removed_links(self._plan, self._changes) if top[0].is_directory else ():
             for link, change in links:
                 self._links[link.parent].append((link.name, bounded(link.inode), change))
             yield

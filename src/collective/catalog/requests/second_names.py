@@ -73,9 +73,11 @@ def bring_second_names(
         yield
         with plan.writer.database.change():
             for operation in reversed(operations):  # of several files that had a name, the last gets it
+                name = operation.unlink
+                if name.inode not in brought and name.parent not in brought:
+                    continue
                 if at <= first and 0 < operation.time_nanoseconds < since_ns:
                     continue
-                name = operation.unlink
                 is_wanted = name.inode in brought or _is_lost(plan, operation, brought, since_ns)
                 if not (operation.HasField("unlink") and is_wanted) or (elsewhere and name.parent not in brought):
                     continue
@@ -132,13 +134,16 @@ def _removed_names(
 ) -> Generator[None, None, list[feed_pb2.Unlink]]:
     """The hard links last removed from `folders` whose files kept another name, newest first; or the `wanted` one.
 
-    Reads one entry per step, newest first. With `since_ns`, a link followed at once by an unlink counts as a rename,
-    and is left out.
+    Reads one entry per step, newest first, back to the one that made the oldest of the folders if they all exist.
+    With `since_ns`, a link followed at once by an unlink counts as a rename, and is left out.
     """
     found: list[feed_pb2.Unlink] = []
     last_ns = 0
     seq = plan.writer.database.value(f"SELECT max(e.seq) {_ENTRIES}", plan.store.feed_id) or 0
-    for _, operations in _entries_back(plan, 1, seq):
+    query = "SELECT content_change FROM inodes WHERE store = ? AND number IN ({})"
+    made = [change for (change,) in plan.writer.database.rows_in(query, plan.store.store_number, ids=list(folders))]
+    first = min(made, default=0) // CHANGES_PER_SEQ if len(made) == len(folders) else 0
+    for _, operations in _entries_back(plan, max(1, first), seq):
         yield
         for operation in reversed(operations):
             if 0 < operation.time_nanoseconds < since_ns:
