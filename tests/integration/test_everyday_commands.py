@@ -10,6 +10,7 @@ from click.testing import CliRunner
 from support.homes import Federation, Home, is_shown, wait_for
 from support.poor_machine import check_mounting
 
+from collective.catalog.queries.joined_tree import JoinedTree
 from collective.cli import calls, datastore, names, trash
 from collective.cli.main import collective
 from collective.daemon.commands import put
@@ -150,6 +151,16 @@ def test_rm_spares_a_datastore_that_takes_a_free_path_meanwhile(homes, monkeypat
     monkeypatch.setattr(names, "path_and_owner", rename_first)
     assert "has left its DataStore" in str(CliRunner().invoke(collective, alice._words("rm", "/free/film")).exception)
     assert alice.ok("ls", "/free").out.split() == ["film"]
+
+
+def test_an_unchanged_file_is_looked_up_once(homes, tmp_path: Path, monkeypatch) -> None:
+    alice, resolve, paths = homes[0], JoinedTree.resolve, []
+    (tmp_path / "photo").write_bytes(b"photo" * 2000)
+    alice.ok("put", tmp_path / "photo", "/media/")
+    monkeypatch.setattr(JoinedTree, "resolve", lambda *asked: paths.append(asked[1]) or resolve(*asked))
+    assert "not sent again" in CliRunner().invoke(collective, alice._words("put", tmp_path / "photo", "/media/")).output
+    assert paths == [b"/media/photo"]
+    assert len(alice.ok("versions", "/media/photo", "--json").json["versions"]) == 1
 
 
 def test_a_rename_moves_only_the_datastore_that_it_asked_about(homes, monkeypatch) -> None:

@@ -49,8 +49,8 @@ class PortionUpload:
         Raises: Conflict (it changed meanwhile), Misconfigured (it cannot be read), Full, Unreachable.
         """
         plan = self.plan
-        if put.expected_version_id:
-            plan = await asyncio.to_thread(_with_existing_format, plan, self.reader, file, self.owner)
+        if stored := put.expected_version_id:
+            plan = await asyncio.to_thread(_with_existing_format, plan, self.reader, file, self.owner, stored)
         with _reading(file.source):
             uploaded = await upload_whole(self.client, lambda client: upload_file(file.source, plan, client, advance))
         self._describe(put, uploaded)
@@ -59,7 +59,8 @@ class PortionUpload:
     def encrypt(self, file: LocalFile, put: control_pb2.PutFile) -> Mapping[bytes, memoryview] | None:
         """Encrypt a small file, describe its content in `put`, and return its chunk by id for a batched upload. None if
         the file needs `send`. Blocks. Raises: as `send`."""
-        plan = _with_existing_format(self.plan, self.reader, file, self.owner) if put.expected_version_id else self.plan
+        stored = put.expected_version_id
+        plan = _with_existing_format(self.plan, self.reader, file, self.owner, stored) if stored else self.plan
         with _reading(file.source):
             encrypted = encrypt_small_file(file.source, plan)
         if encrypted is None:
@@ -143,21 +144,21 @@ def growth_bytes(reader: Reader, file: LocalFile, owner: str) -> int:
         return file.size_bytes
 
 
-def _with_existing_format(plan: UploadPlan, reader: Reader, file: LocalFile, owner: str) -> UploadPlan:
+def _with_existing_format(
+    plan: UploadPlan, reader: Reader, file: LocalFile, owner: str, version_id: bytes | None = None
+) -> UploadPlan:
     """The plan, with the chunk format of the stored version if the file is unchanged or that format is older. Another
     format defeats deduplication: the whole file would be stored and replicated again. A changed file gets no newer
-    format than the plan's, which every home can read."""
+    format than the plan's, which every home can read. `version_id`: the stored version, if it was looked up."""
     try:
-        existing = reader.tree.find(file.path, owner or None)
-        if existing is None or not existing.version_id:
-            return plan
-        pages = reader.layout(plan.store_id, existing.version_id).key_pages
-    except CollectiveError:  # this home may not read the stored file
+        version_id = version_id or reader.tree.resolve(file.path, owner or None).version_id
+        pages = reader.layout(plan.store_id, version_id).key_pages if version_id else None
+    except CollectiveError:  # there is no stored file, or this home may not read it
         return plan
-    if not pages or (page := reader.page(pages[0])) is None:
+    if not pages or (page := reader.page(pages[0])) is None or (before := newest_format_in(page)) == plan.chunk_format:
         return plan
-    before, time_ns = newest_format_in(page), storable_ns(file.status.st_mtime_ns)
-    is_same = (existing.size_bytes, existing.mtime_ns) == (file.size_bytes, time_ns)
+    existing, time_ns = reader.tree.find(file.path, owner or None), storable_ns(file.status.st_mtime_ns)
+    is_same = existing and (existing.size_bytes, existing.mtime_ns) == (file.size_bytes, time_ns)
     return replace(plan, chunk_format=before) if is_same or before < plan.chunk_format else plan
 
 

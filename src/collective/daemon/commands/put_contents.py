@@ -6,9 +6,9 @@ from collections.abc import Mapping, Sequence
 from contextlib import nullcontext, suppress
 from dataclasses import dataclass, field
 
-from collective.catalog import DataStore, Node
+from collective.catalog import DataStore, Node, located
 from collective.catalog.models import path_text
-from collective.core.errors import CollectiveError, Conflict, Full, Refused
+from collective.core.errors import CollectiveError, Conflict, Full, NotFound, Refused
 from collective.core.layout import INLINE_LIMIT_BYTES
 from collective.core.sizes import MIB
 from collective.daemon.commands.local_tree import LocalFile, describe, flush_mapped_writes, read_small
@@ -226,10 +226,12 @@ class ContentUploader:
                 self._reuse_content(put, node)
 
     def _held_file(self, put: control_pb2.PutFile) -> Node | None:
-        """The file at the path, if this home holds the version that `put` expects there."""
+        """The file that `put` expects at its path, if it exists and this home holds the expected version."""
         reader, expected = self.side.reader, put.expected_version_id
-        is_held = expected and reader.own_domain in reader.holders(self.store.feed_id, expected)
-        return reader.tree.find(put.path, self.owner or None) if is_held else None
+        if expected and reader.own_domain in reader.holders(self.store.feed_id, expected):
+            with suppress(NotFound):
+                return reader.tree.get(located(self.store, put.expected_inode))
+        return None
 
     def _reuse_content(self, put: control_pb2.PutFile, node: Node) -> bool:
         """Give `put` the file's content; False if that has changed since `_describe`."""
