@@ -369,3 +369,13 @@ def test_the_rights_of_an_invite_and_settings_are_noted(tmp_path: Path) -> None:
         asyncio.run(handlers[name](Caller(None), request))
     invite, setting = entries(tmp_path)
     assert (invite["grants"], setting["metadata"]) == (["/media:read+write"], ["backup_within:2d"])
+
+
+def test_lines_before_since_are_not_parsed(home: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    """A line counts also if older ones follow it: the clock may have been set back."""
+    new, old = (json.dumps({"time": f"{year}-01-01T00:00:00Z", "event": "Leave"}) + "\n" for year in (2999, 2020))
+    (home / "audit.jsonl").write_text(old + new + old)
+    with patch("json.loads", wraps=json.loads) as parsed:
+        main(["--home", str(home), "audit", "--since", "1d"])
+    assert capsys.readouterr().out == "2999-01-01T00:00:00Z  Leave\n"
+    parsed.assert_called_once_with(new.encode())

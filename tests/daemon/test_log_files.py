@@ -8,6 +8,7 @@ import pty
 import threading
 import time
 from pathlib import Path
+from unittest.mock import Mock, call
 
 import pytest
 from click.testing import CliRunner
@@ -243,3 +244,13 @@ def test_a_torn_line_does_not_swallow_the_next_event(tmp_path: Path) -> None:
     LogFile(path, io.StringIO()).write(event)
     assert path.read_text().splitlines()[-1] == event
     assert [line.event for line in log_files.LogTail(path, "mount").new()] == ["", "whole", "", "whole"]
+
+
+def test_lines_before_since_are_not_parsed(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Also after the clock was set back. What is no event has the time of the skipped line before it."""
+    recent = time.strftime(TIME_FORMAT, time.gmtime())
+    new, old = (json.dumps({"time": at, "event": "node.started"}) for at in (recent, "2020-01-01T00:00:00Z"))
+    (tmp_path / "node.log").write_text("\n".join([old, new, old, "said long ago", new, ""]))
+    monkeypatch.setattr(json, "loads", parsed := Mock(wraps=json.loads))
+    assert len(shown(tmp_path, "--since", "1d")) == 2
+    assert call(old) not in parsed.mock_calls

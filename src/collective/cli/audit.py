@@ -3,6 +3,7 @@
 import datetime
 import json
 import re
+import time
 from collections import deque
 from hashlib import sha256
 from itertools import chain
@@ -18,6 +19,7 @@ from collective.core.errors import Corrupt
 from collective.core.moments import parse_since
 from collective.core.sizes import format_count
 from collective.daemon.audit_log import OLDER, RECENT, has_all_files, read_audit, verify_audit
+from collective.daemon.log_files import TIME_FORMAT, time_before
 from collective.daemon.runtime import SystemClock
 
 LINKS = ("previous", "source")  # to other lines
@@ -42,8 +44,11 @@ def audit(member: str, path: str, since: str, verify: bool) -> None:
     if "@" in path:
         path = path.removesuffix(f"@{own_domain(home)}")  # as the log has own paths
     earliest = parse_since(since, SystemClock().wall()) if since else 0.0
+    earliest_text = since and time.strftime(TIME_FORMAT, time.gmtime(earliest))
     found = []
     for line in chain(read_audit(home.path, OLDER), read_audit(home.path, RECENT)):
+        if time_before(line, earliest_text):
+            continue
         try:
             document: dict[str, Any] = json.loads(line)
             moment = datetime.datetime.fromisoformat(document["time"]).timestamp()

@@ -48,8 +48,8 @@ def logs(
     home = current_folder()
     if not is_dir(home.path):
         raise Misconfigured(f"there is no home at {home.path}", "name it with --home")
-    tails = [LogTail(home.path / f"{process}.log", process) for process in dict.fromkeys(processes or PROCESSES)]
     earliest = since and time.strftime(TIME_FORMAT, time.gmtime(parse_since(since, SystemClock().wall())))
+    tails = [LogTail(home.path / f"{name}.log", name, earliest) for name in dict.fromkeys(processes or PROCESSES)]
 
     def wanted(logged: LogLine) -> bool:
         return LEVELS.index(logged.level) >= LEVELS.index(level) and logged.time >= earliest

@@ -20,7 +20,8 @@ TIME_FORMAT = "%Y-%m-%dT%H:%M:%SZ"  # in UTC; also that of the audit log
 MOST_BYTES = 8 << 20  # of one log file; one rotated file is kept too
 LAST_BYTES = 1 << 20  # of a log, searched for the error that a process ended with
 ERROR_MARK = "collective: "  # begins what a process prints when it ends with an error
-_LINE_END = re.compile(rb'\n|(?=\{"time": ")')  # an event may follow a torn line where the log is a process's stderr
+_EVENT_START = b'{"time": "'
+_EVENT_TIME = re.compile(re.escape(_EVENT_START) + rb'([\d-]{10}T[\d:]{8}Z)"')
 # Earlier versions logged no severity; their events' names end with what happened.
 _OLD_ERROR = re.compile(r"(unexpected|broken|lost|fork|failed)$")
 _OLD_WARNING = re.compile(r"(ended|late|silent|refused|held|warning|unavailable|stalled|cut|full|away|doubt)$|not_")
@@ -76,6 +77,13 @@ def open_log_file(path: Path) -> io.FileIO:
     return io.FileIO(descriptor, "a")
 
 
+def time_before(line: bytes, earliest: str) -> str:
+    """The time of an event's line, also of the audit log, if it is before `earliest` (TIME_FORMAT); else "". Several
+    times as quick as parsing it. Each line must be asked: the clock may have been set back."""
+    found = _EVENT_TIME.match(line) if earliest else None
+    return stated if found and (stated := found[1].decode()) < earliest else ""
+
+
 @dataclass(frozen=True)
 class LogLine:
     """One line of a log. `time`: ISO 8601 in UTC. A line that is no event has `event` "" and its text in `fields`."""
@@ -107,10 +115,11 @@ class LogLine:
 
 @dataclass
 class LogTail:
-    """Reads one process's log, and later what was added."""
+    """Reads one process's log, and later what was added. It skips events before `earliest` (TIME_FORMAT)."""
 
     path: Path
     process: str
+    earliest: str = ""
     _offset: int = 0
     _file: tuple[int, int] = (0, 0)
     _time: str = ""
@@ -119,8 +128,7 @@ class LogTail:
     def earlier(self) -> Iterator[LogLine]:
         """The lines of the rotated file."""
         with contextlib.suppress(OSError):
-            for line in filter(None, _LINE_END.split(self.path.with_suffix(".log.1").read_bytes())):
-                yield self._parse(line)
+            yield from self._parse_all(_split(self.path.with_suffix(".log.1").read_bytes()))
 
     def new(self) -> Iterator[LogLine]:
         """What was not read yet."""
@@ -142,9 +150,14 @@ class LogTail:
         except OSError:
             return
         self._offset += len(added)
-        *lines, self._rest = _LINE_END.split(self._rest + added)
-        for line in lines:
-            if line:
+        *lines, self._rest = _split(self._rest + added)
+        yield from self._parse_all(lines)
+
+    def _parse_all(self, lines: list[bytes]) -> Iterator[LogLine]:
+        for line in filter(None, lines):
+            if skipped := time_before(line, self.earliest):
+                self._time = skipped
+            else:
                 yield self._parse(line)
 
     def _parse(self, line: bytes) -> LogLine:
@@ -154,6 +167,11 @@ class LogTail:
             self._time, event = str(fields.pop("time")), str(fields.pop("event"))
             return LogLine(self._time, self.process, event, fields)
         return LogLine(self._time, self.process, "", {"text": text})
+
+
+def _split(text: bytes) -> list[bytes]:
+    """Into lines, some of them empty. An event may follow a torn line where the log is a process's stderr."""
+    return text.replace(_EVENT_START, b"\n" + _EVENT_START).split(b"\n")
 
 
 def _file_id(path: Path) -> tuple[int, int]:
