@@ -379,3 +379,21 @@ def test_lines_before_since_are_not_parsed(home: Path, capsys: pytest.CaptureFix
         main(["--home", str(home), "audit", "--since", "1d"])
     assert capsys.readouterr().out == "2999-01-01T00:00:00Z  Leave\n"
     parsed.assert_called_once_with(new.encode())
+
+
+@pytest.mark.parametrize("options", [[], ["--json"]])
+def test_entries_are_printed_as_they_are_read(
+    home: Path, capsys: pytest.CaptureFixture[str], options: list[str]
+) -> None:
+    """Full logs would take more memory than a small server has."""
+    entry = {"time": "2020-01-01T00:00:00Z", "event": "Leave"}
+    printed = []
+
+    def read_audit(*_: object):
+        yield json.dumps(entry).encode()
+        printed.append(capsys.readouterr().out)
+
+    with patch("collective.cli.audit.read_audit", read_audit):
+        main(["--home", str(home), "audit", *options])
+    assert [text.count("Leave") for text in printed] == [1, 1]
+    assert not options or json.loads("".join(printed) + capsys.readouterr().out) == {"entries": [entry, entry]}

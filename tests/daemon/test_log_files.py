@@ -7,6 +7,7 @@ import os
 import pty
 import threading
 import time
+import weakref
 from pathlib import Path
 from unittest.mock import Mock, call
 
@@ -254,3 +255,21 @@ def test_lines_before_since_are_not_parsed(tmp_path: Path, monkeypatch: pytest.M
     monkeypatch.setattr(json, "loads", parsed := Mock(wraps=json.loads))
     assert len(shown(tmp_path, "--since", "1d")) == 2
     assert call(old) not in parsed.mock_calls
+
+
+def test_only_the_newest_events_stay_in_memory(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    for process, second in (("coordinator", 1), ("node", 0)):
+        events = ({"time": f"2020-01-01T00:00:0{second}Z", "event": f"{process}.{number}"} for number in range(500))
+        (tmp_path / f"{process}.log").write_text("".join(f"{json.dumps(event)}\n" for event in events))
+    alive, counts, parse = weakref.WeakValueDictionary(), [], LogTail._parse
+
+    def counted(tail: LogTail, line: bytes):
+        alive[line] = logged = parse(tail, line)
+        counts.append(len(alive))
+        return logged
+
+    monkeypatch.setattr(LogTail, "_parse", counted)
+    *events, note = shown(tmp_path, "-n", "2", "--since", "2019-01-01")
+    assert [line.split()[-1] for line in events] == ["coordinator.498", "coordinator.499"]
+    assert "the last 2 of 1000 events" in note
+    assert max(counts) < 20

@@ -5,6 +5,7 @@ import json
 import re
 import time
 from collections import deque
+from collections.abc import Iterator
 from hashlib import sha256
 from itertools import chain
 from pathlib import Path
@@ -14,7 +15,7 @@ import click
 
 from collective.cli.arguments import current_folder
 from collective.cli.calls import own_domain
-from collective.cli.printing import json_option, note, print_result
+from collective.cli.printing import json_option, note, print_result, printing_each
 from collective.core.errors import Corrupt
 from collective.core.moments import parse_since
 from collective.core.sizes import format_count
@@ -44,9 +45,19 @@ def audit(member: str, path: str, since: str, verify: bool) -> None:
     if "@" in path:
         path = path.removesuffix(f"@{own_domain(home)}")  # as the log has own paths
     earliest = parse_since(since, SystemClock().wall()) if since else 0.0
-    earliest_text = since and time.strftime(TIME_FORMAT, time.gmtime(earliest))
-    found = []
-    for line in chain(read_audit(home.path, OLDER), read_audit(home.path, RECENT)):
+    is_found = False
+    with printing_each("entries", dict, _line) as print_entry:
+        for document in _entries_since(home.path, earliest):
+            if _is_about(document, member, path):
+                print_entry(document)
+                is_found = True
+    if path and not is_found:
+        note(f"no entry is about {path}; paths are those of `collective ls`, as they were at the time")
+
+
+def _entries_since(folder: Path, earliest: float) -> Iterator[dict[str, Any]]:
+    earliest_text = time.strftime(TIME_FORMAT, time.gmtime(earliest)) if earliest else ""
+    for line in chain(read_audit(folder, OLDER), read_audit(folder, RECENT)):
         if time_before(line, earliest_text):
             continue
         try:
@@ -54,11 +65,8 @@ def audit(member: str, path: str, since: str, verify: bool) -> None:
             moment = datetime.datetime.fromisoformat(document["time"]).timestamp()
         except ValueError, LookupError, TypeError:
             continue  # `--verify` names it
-        if "event" in document and moment >= earliest and _is_about(document, member, path):
-            found.append(document)
-    if path and not found:
-        note(f"no entry is about {path}; paths are those of `collective ls`, as they were at the time")
-    print_result({"entries": found}, map(_line, found))
+        if "event" in document and moment >= earliest:
+            yield document
 
 
 def _verify(folder: Path) -> None:

@@ -2,6 +2,7 @@
 
 import calendar
 import time
+from itertools import chain
 
 import click
 
@@ -54,15 +55,26 @@ def logs(
     def wanted(logged: LogLine) -> bool:
         return LEVELS.index(logged.level) >= LEVELS.index(level) and logged.time >= earliest
 
-    found = [logged for tail in tails for part in (tail.earlier(), tail.new()) for logged in part if wanted(logged)]
     # Lines that are dated in the future were written before the clock was set back.
     latest = time.strftime(TIME_FORMAT, time.gmtime(SystemClock().wall() + CLOCK_STEP_SECONDS))
-    found = [logged for logged in found if logged.time <= latest or not since]
-    found.sort(key=lambda logged: (logged.time <= latest, logged.time))  # stable: lines of one second keep their order
-    for logged in found[max(0, len(found) - lines) :]:
+
+    def keep_newest() -> None:
+        newest.sort(key=lambda logged: (logged.time <= latest, logged.time))  # lines of one second keep their order
+        del newest[: max(0, len(newest) - lines)]
+
+    newest: list[LogLine] = []
+    count = 0
+    for logged in (one for tail in tails for one in chain(tail.earlier(), tail.new())):
+        if wanted(logged) and (logged.time <= latest or not since):
+            count += 1
+            newest.append(logged)
+            if len(newest) > 4 * lines:  # full logs would take 400 MB
+                keep_newest()
+    keep_newest()
+    for logged in newest:
         _show(logged)
-    if since and len(found) > lines > 0:
-        note(f"these are the last {lines} of {len(found)} events since then; -n {len(found)} shows all")
+    if since and count > lines > 0:
+        note(f"these are the last {lines} of {count} events since then; -n {count} shows all")
     while follow:
         time.sleep(FOLLOW_SECONDS)
         for tail in tails:

@@ -1,9 +1,7 @@
 """`ls | rm | mv | mkdir`: commands on names alone, which only ask the home's coordinator."""
 
-import json
 import posixpath
 import stat
-import sys
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from itertools import takewhile
@@ -13,7 +11,7 @@ from google.protobuf.message import Message
 
 from collective.cli.arguments import current_folder, shown_name
 from collective.cli.calls import commit, list_datastores, locate, member_domains, place_of, places_of, stream
-from collective.cli.printing import fields_of, json_option, note, say, wants_json
+from collective.cli.printing import fields_of, json_option, note, printing_each, say
 from collective.cli.times import at_option, note_what_is_gone, shown_minute
 from collective.core.address import path_and_owner
 from collective.core.errors import Refused, moved_error
@@ -46,23 +44,15 @@ def ls(address: str, long: bool, recursive: bool, at: float | None) -> None:
         request = control_pb2.ListFilesAtRequest(
             path=path, owner=owner, recursive=recursive, at_milliseconds=int(at * 1000)
         )
-    as_json, before = wants_json(), '{"files": ['
     notes: list[str] = []
+    with printing_each("files", _file_dict, lambda info: _file_line(info, path, long)) as print_file:
 
-    def show(reply: control_pb2.ListFilesReply) -> None:
-        """Print each name as it arrives: a library may have millions."""
-        nonlocal before
-        for info in reply.files:
-            if as_json:
-                sys.stdout.write(before + json.dumps(_file_dict(info)))
-                before = ", "
-            else:
-                say(_file_line(info, path, long), flush=False)
-        notes.extend(reply.notes)
+        def show(reply: control_pb2.ListFilesReply) -> None:
+            for info in reply.files:
+                print_file(info)
+            notes.extend(reply.notes)
 
-    stream(home, request, control_pb2.ListFilesReply, show)
-    if as_json:
-        sys.stdout.write((before if before != ", " else "") + "]}\n")
+        stream(home, request, control_pb2.ListFilesReply, show)
     if at is not None:
         note(*notes)
         note_what_is_gone(home, path, at, owner)

@@ -6,7 +6,8 @@ The linter refuses `print` and click's own functions in the other modules of thi
 import io
 import json
 import sys
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import contextmanager
 from typing import Any
 
 import click
@@ -36,6 +37,26 @@ def print_result(document: object, lines: Iterable[str] = ()) -> None:
         print_json(document)
     else:
         say_lines(lines)
+
+
+@contextmanager
+def printing_each[Item](
+    key: str, as_document: Callable[[Item], object], as_line: Callable[[Item], str]
+) -> Iterator[Callable[[Item], None]]:
+    """Print a result that may not fit in memory, item by item: with `--json` the list under `key`, else lines."""
+    if not wants_json():
+        yield lambda item: say(as_line(item), flush=False)
+    else:
+        opening = before = f"{{{json.dumps(key)}: ["
+
+        def print_item(item: Item) -> None:
+            nonlocal before
+            sys.stdout.write(before + json.dumps(as_document(item)))
+            before = ", "
+
+        yield print_item
+        print(opening if before == opening else "", "]}", sep="")
+    sys.stdout.flush()
 
 
 def fields_of(message: object, *names: str) -> dict[str, Any]:
