@@ -28,7 +28,7 @@ from collective.cli import trash
 from collective.cli.files import _print_put
 from collective.cli.main import collective
 from collective.cli.times import note_what_is_gone
-from collective.core.errors import Misconfigured, Refused, Unreachable
+from collective.core.errors import Full, Misconfigured, Refused, Unreachable, moved_error
 from collective.core.timestamps import EARLIEST_NS
 from collective.daemon.commands import fetch_file, get, local_tree, many_files, put, put_contents, source_removal
 from collective.daemon.commands.control import new_commit
@@ -326,6 +326,39 @@ def test_a_named_file_that_fails_keeps_no_other_back(
     told = library.told("put", *options, *sorted(source.iterdir()), "/media/", fails=True)
     assert (told["files"], told["removed"], told["failed"]) == (2, 2 * len(options), [str(source / "b")])
     assert library.run("ls", "/media").stdout.split() == ["a", "b/", "c"]
+
+
+@pytest.mark.parametrize("options", [(), ("--move",)])
+def test_named_files_are_stored_until_the_quota_is_reached(library: Library, source: Path, options: tuple[str]) -> None:
+    for name in "abcd":
+        (source / name).write_text(name * 4000)
+    library.run("datastore", "set", "/media", "--quota", "10kB")
+    result = library.run("put", *options, *sorted(source.iterdir()), "/media/", fails=True)
+    assert isinstance(result.exception, Full)
+    assert result.stdout.count("Stored 1 file") == 2
+    assert library.run("ls", "/media").stdout.split() == ["a", "b"]
+    assert sorted(os.listdir(source)) == [*("cd" if options else "abcd")]
+
+
+@pytest.mark.parametrize("error", [moved_error(), Full("no room")])
+def test_a_batch_that_ends_early_does_not_miss_what_it_has_moved(
+    library: Library, source: Path, monkeypatch: pytest.MonkeyPatch, error: Exception
+) -> None:
+    """A batch is committed in parts if one of its files is refused, or if they have grown since it was formed."""
+    commit = put._Put._commit
+
+    async def fail_after_first(self: put._Put, ready: list[put_contents.UploadedFile]) -> None:
+        await commit(self, [one for one in ready if one.file.source.name == "a"])
+        raise error
+
+    for name in "abc":
+        (source / name).write_text(name)
+    monkeypatch.setattr(put._Put, "_commit", fail_after_first)
+    result = library.run("put", "--move", *sorted(source.iterdir()), "/media/", fails=True)
+    assert str(result.exception) == str(error)
+    assert "removed here so far: 1 file" in result.output
+    assert "there is no" not in result.output
+    assert sorted(os.listdir(source)) == ["b", "c"]
 
 
 def test_a_link_among_named_files_is_not_moved(library: Library, source: Path) -> None:

@@ -163,6 +163,15 @@ def test_an_unchanged_file_is_looked_up_once(homes, tmp_path: Path, monkeypatch)
     assert len(alice.ok("versions", "/media/photo", "--json").json["versions"]) == 1
 
 
+def test_a_batch_that_does_not_fit_is_moved_in_order(homes, tmp_path: Path) -> None:
+    alice, sources = homes[0], [tmp_path / name for name in "abcd"]
+    for source, size_bytes in zip(sources, (1_500_000, 900_000, 900_000, 900_000), strict=True):
+        source.write_bytes(source.name.encode() * size_bytes)
+    alice.ok("datastore", "set", "/media", "--quota", "2800kB")  # the film takes 300 kB
+    assert "the quota of /media" in alice.run("put", "--move", *sources, "/media/").err
+    assert [source.name for source in sources if source.exists()] == ["c", "d"]
+
+
 def test_a_rename_moves_only_the_datastore_that_it_asked_about(homes, monkeypatch) -> None:
     alice, bob = homes
     alice.ok("datastore", "create", "/private")

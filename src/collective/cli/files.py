@@ -19,7 +19,7 @@ from collective.cli.mount_flush import UNSENT_HINT, flush_before_put, flush_moun
 from collective.cli.printing import fields_of, json_option, note, print_error, print_json, say, wants_json
 from collective.cli.times import at_option, note_what_is_gone
 from collective.core.address import path_and_owner
-from collective.core.errors import MOVED, CollectiveError, Refused, Unreachable
+from collective.core.errors import MOVED, CollectiveError, Full, Refused, Unreachable
 from collective.core.file_lookup import exists
 from collective.core.printable import printable
 from collective.core.processes import is_suspended
@@ -134,13 +134,17 @@ def put(
                 _print_put(result)
             _check_level(result, address, level)
             _check_all_done(result)
-        except ABOUT_ONE_FILE as error:
-            if result is None and len(batch) > 1:  # one by one, to find the source at fault
+        except (*ABOUT_ONE_FILE, Full) as error:
+            left = [source for source in batch if source not in options.removed_sources] if result is None else []
+            if len(left) == len(batch) > 1:  # one by one, to find the source at fault, or the first that does not fit
                 waiting.extendleft((one,) for one in reversed(batch))
+                options.refused.clear()  # a file that had no room beside the others may fit alone
                 continue
+            if not isinstance(error, ABOUT_ONE_FILE):
+                raise
             problems.setdefault(str(error), error)
-            if result is None:
-                failed_sources.add(batch[0], error)
+            for source in left:
+                failed_sources.add(source, error)
         except Unreachable as error:
             if error.hint in ("", MAY_BE_DONE):
                 error.hint = "see `collective status`, then type the same command again: it sends only what is missing"
@@ -157,7 +161,7 @@ def put(
 
 def _batches(sources: Sequence[Path], *, move: bool) -> Iterator[Sequence[Path]]:
     """Consecutive small files together, other sources alone: a batch takes 40 ms for its connections and entry.
-    That of a move is one portion, so that it cannot fail with some sources removed, and can be repeated."""
+    That of a move is one portion: it can be repeated one by one only while none of its sources is removed."""
 
     @cache
     def size_of(source: Path) -> int:

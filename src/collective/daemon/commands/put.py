@@ -77,7 +77,7 @@ async def put_path(
     if options.move:
         for one in sources:
             check_may_move(one, home.path)
-        removal = SourceRemoval(result.left_out, options.removed_links)
+        removal = SourceRemoval(result.left_out, options.removed_links, options.removed_sources)
     judge = judge_own_folders(home, source)
     if not options.destinations:
         with home.reading() as reader:

@@ -29,6 +29,7 @@ class PutOptions:
     refused: dict[bytes, tuple[int, Full]] = field(default_factory=dict)
     """Filled by the run, for all its sources: by DataStore, the growth in bytes that did not fit, and why."""
     removed_links: RemovedLinks = field(default_factory=RemovedLinks)  # likewise
+    removed_sources: set[Path] = field(default_factory=set)  # likewise: the files that were named, and are moved
     destinations: dict[bytes, bytes] = field(
         default_factory=dict
     )  # likewise: `datastores_by_path` before the first source

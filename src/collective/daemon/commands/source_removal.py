@@ -75,10 +75,12 @@ class RemovedLinks:
 
 class SourceRemoval:
     """Removes what was stored. `removed` and `kept` count files and links; why some stay is listed in `left_out`.
-    `still_linked` counts removed files that have another name elsewhere."""
+    `still_linked` counts removed files that have another name elsewhere. `named` gets the removed files that the
+    user has named."""
 
-    def __init__(self, left_out: LeftOut, links: RemovedLinks | None = None) -> None:
+    def __init__(self, left_out: LeftOut, links: RemovedLinks | None = None, named: set[Path] | None = None) -> None:
         self._left_out = left_out
+        self._named = set() if named is None else named
         self._libraries = with_views(library_devices())
         self._views = share_devices() | pool_devices()
         self._listed_at = time.time()
@@ -192,6 +194,8 @@ class SourceRemoval:
             self.kept += 1
         else:
             self.removed += 1
+            if file.follows_link:
+                self._named.add(file.source)
 
     def _remove(self, file: LocalFile) -> str:
         """Delete the file, or return why it is kept."""
