@@ -1333,6 +1333,21 @@ async def test_a_mount_starts_though_its_journal_names_a_datastore_that_is_not_k
         assert len(mount.writing.unsent(10)) == 1
 
 
+async def test_the_list_of_unsent_changes_looks_up_each_folder_once(home: Home) -> None:
+    """It is made every second, also while `rm -r` climbs out of a deep tree."""
+    mount, depth = await home.mount(), 30
+    folders = [top(mount)]
+    for _ in range(depth):
+        folders.append((await mount.writing.changes.make(folders[-1], b"d", NewInode(stat.S_IFDIR | 0o755, 0, 0))).ino)
+    await mount.settled()
+    for parent in reversed(folders[:-1]):
+        await mount.files.rmdir(parent, b"d")
+    with patch.object(mount.writing.view, "place_of", wraps=mount.writing.view.place_of) as asked:
+        listed = mount.writing.unsent(depth)
+    assert [one.path for one in listed] == ["/media" + "/d" * level for level in range(depth, 0, -1)]
+    assert asked.call_count < depth
+
+
 async def test_fsync_works_on_an_open_file_that_another_mount_removed(home: Home) -> None:
     """As on a disk. Editors and databases take an error there for a failing one."""
     one, other = await home.mount(), await home.mount()

@@ -61,21 +61,21 @@ class _Paths:
     def __init__(self, library: Reader, place_of: PlaceOf) -> None:
         self._library = library
         self._place_of = place_of
-        self._known: dict[int, bytes] = {}  # most changes are in few folders
+        self._places: dict[int, tuple[int, bytes] | None] = {}  # most changes share the folders above them
 
     def path_of(self, store: DataStore, number: int) -> bytes:
         ino = located(store, number)
-        if ino not in self._known:
-            self._known[ino] = self._walked(store, ino)
-        return self._known[ino]
-
-    def _walked(self, store: DataStore, ino: int) -> bytes:
         names: list[bytes] = []
         while ino & NUMBER_MASK != ROOT_NUMBER and len(names) < MAX_DEPTH:
-            place = self._place_of(ino)
-            if place is None:
-                names.append(CommitView(self._library, store).path(ino & NUMBER_MASK) or b"...")  # where it was removed
+            if ino not in self._places:
+                self._places[ino] = self._place_of(ino) or self._removed_from(store, ino)
+            if (place := self._places[ino]) is None:
+                names.append(b"...")
                 break
             ino, name = place
             names.append(name)
         return b"/".join([store.path, *reversed(names)])
+
+    def _removed_from(self, store: DataStore, ino: int) -> tuple[int, bytes] | None:
+        place = CommitView(self._library, store).tables.last_place(ino & NUMBER_MASK)
+        return place and (located(store, place[0]), place[1])
