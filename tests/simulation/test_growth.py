@@ -323,7 +323,8 @@ async def test_one_byte_of_a_large_image_sends_one_chunk_to_each_holder() -> Non
     own, other = Holder(there), Holder(there)
     plan = UploadPlan(b"s" * 32, b"x" * 32, b"k" * 32, 8 << 20, b"", [])
     at = 17 * GB
-    changed = await upload_content(Image(), plan, own, changed=[(at, at + 1)], previous=BaseVersion(shape, page))
+    previous = BaseVersion(shape, page, [b"not of holes"] * shape.page_count)
+    changed = await upload_content(Image(), plan, own, changed=[(at, at + 1)], previous=previous)
     assert len(own.sent) == 1
 
     chunks = dict(chunks_of_pages(changed.pages))

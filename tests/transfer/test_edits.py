@@ -2,14 +2,36 @@
 
 import os
 from collections.abc import Sequence
+from dataclasses import replace
+from unittest.mock import AsyncMock, patch
 
 import pytest
 
-from collective.chunks import decrypt_key_page, decrypt_segments, derive_chunk_key, encrypt_chunk, verify_hashes
+from collective.chunks import (
+    decrypt_key_page,
+    decrypt_segments,
+    derive_chunk_key,
+    encrypt_chunk,
+    encrypt_key_page,
+    verify_hashes,
+)
+from collective.core import layout
 from collective.core.errors import Corrupt
-from collective.core.layout import AES_GCM, CHACHA20_POLY1305, ChunkReference, VersionLayout, decode_page, segment_count
+from collective.core.layout import (
+    AES_GCM,
+    CHACHA20_POLY1305,
+    CHUNKS_PER_PAGE,
+    ChunkReference,
+    VersionLayout,
+    chunks_on,
+    decode_page,
+    segment_count,
+)
 from collective.transfer.content.node_client import UploadPlan
 from collective.transfer.content.upload import BaseVersion, UploadResult, upload_content
+from collective.transfer.nodes.chunk_lists import chunks_of_pages
+from collective.transfer.writes.validation import _verify_layout
+from collective.wire import feed_pb2, submit_pb2
 
 CHUNK = 1 << 20
 SECRET, STORE_KEY = b"x" * 32, b"k" * 32
@@ -55,7 +77,7 @@ def as_previous(uploaded: UploadResult, chunk_size: int = CHUNK) -> BaseVersion:
     async def page(index: int) -> tuple[Sequence[ChunkReference], Sequence[bytes | None]]:
         return decode_page(uploaded.pages[index]), decrypt_key_page(STORE_KEY, uploaded.key_pages[index])
 
-    return BaseVersion(VersionLayout(uploaded.layout.size_bytes, chunk_size), page)
+    return BaseVersion(VersionLayout(uploaded.layout.size_bytes, chunk_size), page, uploaded.layout.pages)
 
 
 def read_back(client: MemoryNodeClient, uploaded: UploadResult) -> bytes:
@@ -193,3 +215,41 @@ async def test_another_chunk_size_seals_everything_again() -> None:
     made = await upload_content(source, other, client, changed=[], previous=as_previous(before))  # type: ignore[arg-type]
     assert source.reads == [(0, 2 * CHUNK)]
     assert read_back(client, made) == data
+
+
+class SparseBytes:
+    """Zeros, and a one at each of these offsets."""
+
+    def __init__(self, size_bytes: int, ones: Sequence[int]) -> None:
+        self.size_bytes, self._ones = size_bytes, ones
+
+    async def read(self, offset: int, into: memoryview) -> None:
+        into[:] = bytes(len(into))
+        for at in self._ones:
+            if offset <= at < offset + len(into):
+                into[at - offset] = 1
+
+
+@pytest.mark.parametrize("end_bytes", [0, 5, 3 * CHUNK])
+async def test_an_edit_of_a_sparse_file_does_not_work_through_its_holes(end_bytes: int) -> None:
+    """The result is that of writing all at once, and the coordinator accepts it."""
+    client, page_bytes = MemoryNodeClient(), CHUNKS_PER_PAGE * CHUNK
+    size, ones = 100 * page_bytes + end_bytes, [7, 40 * page_bytes - 1, 70 * page_bytes]
+    spots = [(at, at + 1) for at in ones]
+    before = await upload_content(SparseBytes(size, ones[:2]), plan(), client, changed=spots[:2])
+    previous = replace(base := as_previous(before), page=(read := AsyncMock(side_effect=base.page)))
+    with patch("collective.transfer.content.upload.encrypt_key_page", wraps=encrypt_key_page) as encrypted:
+        made = await upload_content(SparseBytes(size, ones), plan(), client, changed=spots[2:], previous=previous)
+    assert read.call_count <= 3
+    assert encrypted.call_count == 5  # three with data, one of holes, the last
+    with patch("collective.core.layout._rows", wraps=layout._rows) as decoded:
+        assert len(chunks_of_pages(made.pages)) == len(chunks_on(made.pages)) == 3
+        _verify_layout(
+            feed_pb2.Content(size_bytes=size, version_id=made.layout.version_id, key_pages=made.layout.key_pages),
+            submit_pb2.StagedOperation(layout=made.layout, pages=made.pages, key_pages=made.key_pages),
+        )
+    assert decoded.call_count <= 3 * 5
+    whole = await upload_content(SparseBytes(size, ones), plan(), client, changed=spots)
+    assert (made.pages, made.key_pages, made.hole_bytes) == (whole.pages, whole.key_pages, size - 3 * CHUNK)
+    listed = [chunk for page in made.pages for chunk in decode_page(page)]
+    assert [index for index, chunk in enumerate(listed) if chunk.id] == [at // CHUNK for at in ones]

@@ -89,5 +89,5 @@ def decrypt_key_page(store_key: bytes, page: bytes) -> tuple[bytes | None, ...]:
     width = KEY_BYTES if form == _KEYS_ALONE else 1 + KEY_BYTES
     if len(plain) % width or len(plain) > width * CHUNKS_PER_PAGE:
         raise Corrupt("a page of chunk keys has a broken length")
-    keys = (plain[start : start + width] for start in range(0, len(plain), width))
-    return tuple((key[-KEY_BYTES:] if key[:-KEY_BYTES] == _AES_MARK else key) if any(key) else None for key in keys)
+    keys, hole = [plain[start : start + width] for start in range(0, len(plain), width)], bytes(width)
+    return tuple(None if key == hole else key[-KEY_BYTES:] if key[:-KEY_BYTES] == _AES_MARK else key for key in keys)

@@ -9,6 +9,7 @@ Everything here is arithmetic and packing; hashing and encrypting live in `chunk
 import struct
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass
+from functools import lru_cache
 
 from collective.core.errors import Corrupt
 from collective.core.sizes import KIB, MIB
@@ -80,6 +81,12 @@ class VersionLayout:
             raise IndexError(f"chunk {index} of {self.chunk_count}")
         return min(self.chunk_size_bytes, self.size_bytes - index * self.chunk_size_bytes)
 
+    def chunk_sizes(self, first: int, count: int) -> list[int]:
+        """Plain bytes of `count` chunks from `first` on, or of as many as there are."""
+        left_bytes = max(0, self.size_bytes - first * self.chunk_size_bytes)
+        whole, rest = divmod(min(left_bytes, count * self.chunk_size_bytes), self.chunk_size_bytes)
+        return [self.chunk_size_bytes] * whole + ([rest] if rest else [])
+
 
 def stretches(mask: int, run_segments: int = 1 << 30) -> Iterator[tuple[int, int]]:
     """The (first, count) of every row of neighbours in a set of segments, cut at the edges of runs."""
@@ -111,12 +118,22 @@ def is_chunk_list(page: bytes) -> bool:
 
 def decode_page(page: bytes) -> tuple[ChunkReference, ...]:
     """The chunks of a public page. Raises: Corrupt."""
-    return tuple(ChunkReference(None if id_ == _HOLE_ID else id_, size_bytes) for id_, size_bytes in _rows(page))
+    return tuple([_hole(size) if id_ == _HOLE_ID else ChunkReference(id_, size) for id_, size in _rows(page)])
+
+
+@lru_cache(maxsize=4)
+def _hole(size_bytes: int) -> ChunkReference:
+    return ChunkReference(None, size_bytes)
 
 
 def ids_in_page(page: bytes) -> list[bytes]:
     """The ids of its chunks, without holes; a quarter of the time of `decode_page`. Raises: Corrupt."""
     return [id_ for id_, _ in _rows(page) if id_ != _HOLE_ID]
+
+
+def sizes_in_page(page: bytes) -> list[int]:
+    """The plain sizes of its chunks, with holes. Raises: Corrupt."""
+    return [size_bytes for _, size_bytes in _rows(page)]
 
 
 def _rows(page: bytes) -> Iterator[tuple[bytes, int]]:
@@ -134,7 +151,8 @@ def bytes_beyond(pages: Sequence[bytes], earlier: Sequence[bytes]) -> int:
 
 def chunks_on(pages: Iterable[bytes]) -> dict[bytes, int]:
     """The plain sizes of the chunks on public pages, by id. A broken page has none."""
-    return {id_: size for page in filter(is_chunk_list, pages) for id_, size in _rows(page) if id_ != _HOLE_ID}
+    distinct = filter(is_chunk_list, dict.fromkeys(pages))  # a sparse file repeats its page of holes
+    return {id_: size for page in distinct for id_, size in _rows(page) if id_ != _HOLE_ID}
 
 
 @dataclass(frozen=True)

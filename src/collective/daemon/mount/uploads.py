@@ -102,7 +102,7 @@ class Uploader:
             if content.previous is not None:
                 reference = adopted_version(self._side.reader, content.previous)
                 source = await self._side.fetcher.open(reference, for_bytes=False)
-                previous = BaseVersion(source.layout, source.chunks)
+                previous = BaseVersion(source.layout, source.chunks, source.page_names)
             send = partial(upload_content, content, plan.plan, changed=content.changed, previous=previous)
             uploaded = await upload_whole(plan.client, send)
         except Exception:  # one that is cancelled, since its file was removed, says nothing of the plan

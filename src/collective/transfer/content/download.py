@@ -9,7 +9,7 @@ then the reader gets an error, with each reason. Nothing unverified is ever writ
 import asyncio
 import mmap
 from collections import Counter
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
@@ -296,6 +296,11 @@ class VersionSource:
             self.attached_bytes = chunk.size_bytes if is_whole else segments * SEGMENT_BYTES
 
     # ------------------------------------------------------------ pages
+
+    @property
+    def page_names(self) -> Sequence[bytes]:
+        """Of the public pages."""
+        return self._layout.pages
 
     async def chunks(self, index: int) -> tuple[tuple[ChunkReference, ...], tuple[bytes | None, ...]]:
         """The chunks of a page and their keys. Raises: Unreachable, Corrupt, Refused."""

@@ -6,7 +6,8 @@ after an interruption finds its chunks by their ids.
 
 An edit of a large content reuses the unchanged chunks of the version before, by id and key. The writer must hold every
 chunk of what it writes (the version's entry counts as its statement of that), so chunks that its node lacks are read
-and encrypted again: with the same key, which gives the very same chunk.
+and encrypted again: with the same key, which gives the very same chunk. Pages that list only holes are neither read
+nor encoded one by one, so the work follows a sparse file's data, not its size.
 """
 
 import asyncio
@@ -15,6 +16,7 @@ import os
 from collections import deque
 from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
+from functools import cache, lru_cache
 from pathlib import Path
 from typing import Protocol
 
@@ -40,6 +42,7 @@ SEND_AGAIN = "store the file once more"  # the hint of a commit whose chunks are
 TICKETS_TRIED = 5  # for one file: each time that any member loses READ anywhere, this home voids its tickets
 CHUNKS_AT_ONCE = 4  # 8 MiB plain and as much encrypted each: 64 MiB
 Page = tuple[Sequence[ChunkReference], Sequence[bytes | None]]
+StoredChunks = dict[int, tuple[ChunkReference, bytes | None]]  # by index, with their keys; what is absent is a hole
 Advance = Callable[[int], None]
 
 
@@ -87,11 +90,12 @@ class EncryptedFile:
 
 @dataclass(frozen=True)
 class BaseVersion:
-    """The version that an edit begins from: its shape, and (chunks, keys) of a page by number. Raises: CollectiveError
-    (`page`)."""
+    """The version that an edit begins from: its shape, (chunks, keys) of a page by number, and the names of its public
+    pages. Raises: CollectiveError (`page`)."""
 
     shape: VersionLayout
     page: Callable[[int], Awaitable[Page]]
+    page_names: Sequence[bytes]
 
 
 async def upload(source: Path, plan: UploadPlan, dial: Dial) -> UploadResult:
@@ -155,7 +159,7 @@ def encrypt_small_file(source: Path, plan: UploadPlan) -> EncryptedFile | None:
         file.read_now(0, plain)
         file.verify_unchanged()
     chunk, key, encrypted = _encrypt(plan, None, plain, bytearray(encrypted_size(size)))
-    uploaded = _uploaded(plan, VersionLayout(size, plan.chunk_size_bytes), [chunk], [key], 0)
+    uploaded = _uploaded(plan, VersionLayout(size, plan.chunk_size_bytes), {0: (chunk, key)}, 0)
     return EncryptedFile(uploaded, {chunk.id: encrypted} if chunk.id else {})
 
 
@@ -241,38 +245,40 @@ class _Upload:
         self._advance = advance
         self._shape = VersionLayout(source.size_bytes, plan.chunk_size_bytes)
         self._waiting: deque[int] = deque()  # chunks that must be read
-        self._chunks: list[ChunkReference | None] = [None] * self._shape.chunk_count
-        self._keys: list[bytes | None] = [None] * self._shape.chunk_count
+        self._chunks: StoredChunks = {}
         self._reading = asyncio.Lock()  # one at a time: the disk is read in order …
         self._encrypting = asyncio.Lock()  # … and two cores are kept for the wire
         self._done_bytes = self._sent_bytes = 0
 
     async def take_over(self, changed: Sequence[tuple[int, int]], previous: BaseVersion | None) -> None:
-        """Reuse the unchanged chunks of `previous`, mark unchanged holes, and queue all other chunks for reading."""
+        """Reuse the unchanged chunks of `previous`, and queue the changed ones for reading."""
         step, end = self._shape.chunk_size_bytes, self._shape.size_bytes
         touched = {index for start, stop in changed for index in range(start // step, -(-min(stop, end) // step))}
-        before = previous.shape if previous is not None else VersionLayout(0, step)
-        pages: dict[int, Page] = {}
-        for index in range(self._shape.chunk_count):
-            size = self._shape.chunk_size(index)
-            if index not in touched and index * step >= before.size_bytes:
-                self._chunks[index] = ChunkReference(None, size)
-            elif index in touched or before.chunk_size_bytes != step or before.chunk_size(index) != size:
-                self._waiting.append(index)
-            else:
-                assert previous is not None
-                number, inside = divmod(index, CHUNKS_PER_PAGE)
-                if number not in pages:
-                    pages = {number: await previous.page(number)}
-                self._chunks[index], self._keys[index] = pages[number][0][inside], pages[number][1][inside]
-        if pages:
+        if previous is not None:
+            common = VersionLayout(min(previous.shape.size_bytes, end), step)
+            alike = common.chunk_count if previous.shape.size_bytes == end else common.size_bytes // step
+            if previous.shape.chunk_size_bytes != step:
+                alike = 0
+            touched.update(range(alike, common.chunk_count))
+            await self._reuse(previous, alike, touched)
+        self._waiting.extend(sorted(touched))
+        if self._chunks:
             await self._want_missing()
-        if done_bytes := sum(chunk.size_bytes for chunk in self._chunks if chunk is not None):
+        if done_bytes := end - sum(map(self._shape.chunk_size, touched)):
             self._progress(done_bytes)
+
+    async def _reuse(self, previous: BaseVersion, count: int, touched: set[int]) -> None:
+        """Take those of its first `count` chunks that are not `touched`."""
+        holes = page_name(_page_of_holes(self._shape.chunk_size_bytes))
+        for number, indexes in enumerate(_by_page(count)):
+            if previous.page_names[number] != holes and not touched.issuperset(indexes):
+                for index, chunk, key in zip(indexes, *await previous.page(number), strict=False):
+                    if chunk.id is not None and index not in touched:
+                        self._chunks[index] = chunk, key
 
     async def _want_missing(self) -> None:
         """Queue the reused chunks that no node has. They keep their keys."""
-        taken = {at: (one.id, encrypted_size(one.size_bytes)) for at, one in enumerate(self._chunks) if one and one.id}
+        taken = {at: (one.id, encrypted_size(one.size_bytes)) for at, (one, _) in self._chunks.items() if one.id}
         there = await self._client.present(list(taken.values()))
         self._waiting.extend(index for index, (id_, _) in taken.items() if id_ not in there)
 
@@ -283,9 +289,7 @@ class _Upload:
             await self._work()
         else:
             await run_all(self._work() for _ in range(count))
-        listed = [chunk for chunk in self._chunks if chunk is not None]
-        assert len(listed) == self._shape.chunk_count
-        return _uploaded(self._plan, self._shape, listed, self._keys, self._sent_bytes)
+        return _uploaded(self._plan, self._shape, self._chunks, self._sent_bytes)
 
     async def _work(self) -> None:
         size = min(self._shape.size_bytes, self._shape.chunk_size_bytes)
@@ -295,7 +299,7 @@ class _Upload:
             view = memoryview(plain)[: self._shape.chunk_size(index)]
             async with self._reading:
                 await self._source.read(index * self._shape.chunk_size_bytes, view)
-            taken, key = self._chunks[index], self._keys[index]
+            taken, key = self._chunks.get(index, (None, None))
             if len(view) <= SEGMENT_BYTES:  # in less time than a thread is woken
                 chunk, key, encrypted = _encrypt(self._plan, key, view, buffer)
             else:
@@ -303,7 +307,7 @@ class _Upload:
                     chunk, key, encrypted = await asyncio.to_thread(_encrypt, self._plan, key, view, buffer)
             if taken is not None and chunk.id != taken.id:
                 raise Corrupt("a chunk of the version before is not what it was")
-            self._chunks[index], self._keys[index] = chunk, key
+            self._chunks[index] = chunk, key
             if chunk.id is not None and await self._client.send(chunk.id, encrypted):
                 self._sent_bytes += len(view)
             self._progress(len(view) if taken is None else 0)
@@ -313,27 +317,40 @@ class _Upload:
         self._advance(self._done_bytes)
 
 
-def _uploaded(
-    plan: UploadPlan,
-    shape: VersionLayout,
-    chunks: Sequence[ChunkReference],
-    keys: Sequence[bytes | None],
-    sent_bytes: int,
-) -> UploadResult:
-    starts = range(0, len(chunks), CHUNKS_PER_PAGE)
-    pages = [encode_page(chunks[at : at + CHUNKS_PER_PAGE]) for at in starts]
-    key_pages = [encrypt_key_page(plan.store_key, keys[at : at + CHUNKS_PER_PAGE]) for at in starts]
+def _by_page(count: int) -> Iterator[range]:
+    """The indexes of the first `count` chunks, for each page."""
+    return (range(first, min(first + CHUNKS_PER_PAGE, count)) for first in range(0, count, CHUNKS_PER_PAGE))
+
+
+@lru_cache(maxsize=2)
+def _page_of_holes(chunk_size_bytes: int) -> bytes:
+    return encode_page([ChunkReference(None, chunk_size_bytes)] * CHUNKS_PER_PAGE)
+
+
+def _uploaded(plan: UploadPlan, shape: VersionLayout, chunks: StoredChunks, sent_bytes: int) -> UploadResult:
+    def encoded(indexes: range) -> tuple[bytes, bytes]:
+        sizes = shape.chunk_sizes(indexes.start, len(indexes))
+        holes = {size: (ChunkReference(None, size), None) for size in (sizes[0], sizes[-1])}
+        rows = [chunks.get(index) or holes[size] for index, size in zip(indexes, sizes, strict=True)]
+        return encode_page([chunk for chunk, _ in rows]), encrypt_key_page(plan.store_key, [key for _, key in rows])
+
+    differing = {index // CHUNKS_PER_PAGE for index in chunks} | {shape.page_count - 1}  # the last may be shorter
+    pages, key_pages, only_holes = [], [], None
+    for number, indexes in enumerate(_by_page(shape.chunk_count)):
+        page, key_page = encoded(indexes) if number in differing else (only_holes := only_holes or encoded(indexes))
+        pages.append(page)
+        key_pages.append(key_page)
     layout = feed_pb2.Layout(
         version_id=new_version_id(),
         size_bytes=shape.size_bytes,
         chunk_size_bytes=shape.chunk_size_bytes,
         coding=feed_pb2.Coding(k=1, m=0),
-        pages=[page_name(page) for page in pages],
-        key_pages=[page_name(page) for page in key_pages],
+        pages=map(cache(page_name), pages),
+        key_pages=map(cache(page_name), key_pages),
     )
     layout.layout_hash = compute_layout_hash(layout)
-    holes = sum(chunk.size_bytes for chunk in chunks if chunk.id is None) if len(chunks) > 1 else 0
-    return UploadResult(layout, pages, key_pages, sent_bytes, holes)
+    hole_bytes = shape.size_bytes - sum(chunk.size_bytes for chunk, _ in chunks.values() if chunk.id is not None)
+    return UploadResult(layout, pages, key_pages, sent_bytes, hole_bytes if shape.chunk_count > 1 else 0)
 
 
 def _encrypt(

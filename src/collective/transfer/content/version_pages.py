@@ -116,7 +116,6 @@ class VersionPages:
         chunks, keys = decode_page(public), decrypt_key_page(self._store_key, encrypted)
         if len(chunks) != len(keys):
             raise Corrupt("a page and its keys do not match")
-        listed = range(self.shape.chunk_count)[index * CHUNKS_PER_PAGE : (index + 1) * CHUNKS_PER_PAGE]
-        if [chunk.size_bytes for chunk in chunks] != [*map(self.shape.chunk_size, listed)]:
+        if [chunk.size_bytes for chunk in chunks] != self.shape.chunk_sizes(index * CHUNKS_PER_PAGE, CHUNKS_PER_PAGE):
             raise Corrupt("the chunks listed do not add up to the file's size")
         self._pages[index] = Page(public, encrypted, chunks, keys)

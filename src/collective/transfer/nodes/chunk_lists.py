@@ -16,7 +16,7 @@ Chunks = list[tuple[bytes, int]]  # (id, encrypted size)
 
 def chunks_of_pages(pages: Iterable[bytes]) -> Chunks:
     """Every chunk that has bytes, each once."""
-    chunks = (chunk for page in pages for chunk in decode_page(page))
+    chunks = (chunk for page in dict.fromkeys(pages) for chunk in decode_page(page))
     return distinct((chunk.id, encrypted_size(chunk.size_bytes)) for chunk in chunks if chunk.id is not None)
 
 

@@ -7,6 +7,8 @@ layout and pages of its content, its size. Whether it is allowed, and still fits
 import errno
 import stat
 from collections.abc import Iterable, Iterator, Sequence
+from functools import cache
+from itertools import chain
 
 from collective.catalog.commit.batch import bytes_in_entry
 from collective.catalog.commit.preconditions import content_of
@@ -14,7 +16,7 @@ from collective.catalog.tree.operations import ROOT_NUMBER
 from collective.chunks import compute_layout_hash, page_name
 from collective.core.address import parse_address
 from collective.core.errors import CollectiveError, Corrupt, Refused
-from collective.core.layout import INLINE_LIMIT_BYTES, MAX_CHUNK_SIZE_BYTES, VersionLayout, decode_page
+from collective.core.layout import INLINE_LIMIT_BYTES, MAX_CHUNK_SIZE_BYTES, VersionLayout, sizes_in_page
 from collective.core.sizes import by_size
 from collective.transfer.writes.lease_table import Directory
 from collective.wire import feed_pb2, submit_pb2
@@ -55,12 +57,11 @@ def _verify_layout(content: feed_pb2.Content, change: submit_pb2.StagedOperation
         raise Corrupt("the pages sent are not the ones the layout names")
     if list(map(page_name, change.key_pages)) != list(layout.key_pages):
         raise Corrupt("the encrypted pages sent are not the ones the layout names")
-    sizes = [chunk.size_bytes for page in change.pages for chunk in decode_page(page)]
+    sizes = [*chain.from_iterable(map(cache(sizes_in_page), change.pages))]  # a sparse file repeats its page of holes
     if not 0 < layout.chunk_size_bytes <= MAX_CHUNK_SIZE_BYTES:
         raise Corrupt(f"chunks of {layout.chunk_size_bytes} bytes are none")
     shape = VersionLayout(layout.size_bytes, layout.chunk_size_bytes)
-    # the count first: a size that was made up is not counted through
-    if len(sizes) != shape.chunk_count or sizes != [shape.chunk_size(index) for index in range(len(sizes))]:
+    if len(sizes) != shape.chunk_count or sizes != shape.chunk_sizes(0, len(sizes)):
         raise Corrupt("the chunks listed do not add up to the file's size")
     if compute_layout_hash(layout) != layout.layout_hash:
         raise Corrupt("the layout is not the one its hash names")
