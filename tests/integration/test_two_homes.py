@@ -195,6 +195,21 @@ def test_a_pledge_counts_a_version_once(federation: Federation, tmp_path: Path) 
     )
 
 
+def test_a_sparse_file_gets_its_copy_where_its_data_fits(federation: Federation, tmp_path: Path) -> None:
+    """When it is stored, and when a home joins later."""
+    alice = federation.found("alice")
+    alice.ok("datastore", "create", "/media", "--replicas", "2")
+    alice.start()
+    for name in ("early", "late"):
+        random_file(tmp_path / name, 1000)
+        os.truncate(tmp_path / name, 100_000_000)
+    alice.ok("put", tmp_path / "early", "/media/early")
+    federation.join("bob", storage="30MB").start()
+    federation.connected()
+    wait_for(lambda: "alice,bob" in alice.ok("ls", "-l", "/media/early").out, "the copy of the earlier file")
+    assert alice.ok("put", tmp_path / "late", "/media/late", "--level", "two", "--json").json["level"] == "two"
+
+
 def test_clean_stop_and_start(federation: Federation, tmp_path: Path) -> None:
     """SIGTERM ends both processes with exit code 0; everything is there after a start."""
     alice = federation.found("alice")

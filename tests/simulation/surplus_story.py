@@ -44,7 +44,7 @@ class SurplusStory(StorageStory):
         return frozenset(domain for domain, state in states if state.connected and state.caught_up)
 
     async def _live_on(self, life: Life, days: int) -> None:
-        def choose(store: DataStore, version: bytes, size_bytes: int, writer: str) -> Sequence[str]:
+        def choose(store: DataStore, version: bytes, size_bytes: int, writer: str, holes_bytes: int) -> Sequence[str]:
             return [writer, store.owner, *store.hosts]
 
         silent = {domain for domain, state in life.gossiping.states().items() if not state.connected}

@@ -4,6 +4,7 @@ from pathlib import Path
 from types import SimpleNamespace
 from typing import Any, cast
 
+import pytest
 from support.catalogs import FEDERATION, TestFederation, operation_id, put_versions
 from support.memory import tmp_path as tmp_path
 
@@ -87,6 +88,19 @@ def test_a_changed_file_stays_where_it_was(tmp_path: Path) -> None:
         present.remove(BOB)
         assert choose(store, bytes(16), 1000, ALICE, earlier={ALICE: 9, BOB: 9})[1] != BOB
         federation.close()
+
+
+@pytest.mark.parametrize(("free_bytes", "chosen"), [(10**7, (ALICE, BOB)), (None, (ALICE,))])
+def test_holes_need_no_room_except_at_an_earlier_release(
+    tmp_path: Path, free_bytes: int | None, chosen: tuple[str, ...]
+) -> None:
+    """That one would count the whole size against its pledge, and take no other file."""
+    alice = federation_with(tmp_path, free_bytes=free_bytes, bob=10**7).catalogs["alice"]
+    store = datastores.create_datastore(alice.writer, b"/media", feed_pb2.MEDIA, 2, {})
+    choose = MemberChooser(alice, cast(Any, SimpleNamespace(all=tuple)), ALICE, {BOB})
+    assert choose(store, bytes(16), 10**9, ALICE, 10**9 - 1000) == chosen
+    assert choose(store, bytes(16), 10**9, ALICE, 10**8) == (ALICE,)
+    assert choose(store, bytes(16), 10**6, ALICE, 1000) == (ALICE, BOB)
 
 
 def test_a_home_that_offers_more_than_its_disk_has_says_what_is_free() -> None:

@@ -594,7 +594,7 @@ async def test_what_a_removed_member_held_is_placed_on_another(world: World) -> 
     alice.writer.append_root([feed_pb2.RootOperation(id=operation_id(), remove_member=removal)])
     hopeless = set(sorted(versions)[:256])
 
-    def choose(store: object, version_id: bytes, encrypted_bytes: int, writer: str) -> list[str]:
+    def choose(store: object, version_id: bytes, encrypted_bytes: int, writer: str, holes_bytes: int) -> list[str]:
         return [writer] if version_id in hopeless else [writer, CAROL]
 
     again = Rebalancer(alice, choose)

@@ -7,6 +7,7 @@ Everything here is arithmetic and packing; hashing and encrypting live in `chunk
 """
 
 import struct
+from collections import Counter
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from functools import lru_cache
@@ -134,6 +135,17 @@ def ids_in_page(page: bytes) -> list[bytes]:
 def sizes_in_page(page: bytes) -> list[int]:
     """The plain sizes of its chunks, with holes. Raises: Corrupt."""
     return [size_bytes for _, size_bytes in _rows(page)]
+
+
+def encrypted_holes_bytes(pages: Iterable[bytes]) -> int:
+    """The part of a version's `encrypted_bytes` that its holes spare, by its public pages."""
+    with_holes = Counter(page for page in pages if _HOLE_ID in page and is_chunk_list(page))
+    return sum(
+        count * encrypted_size(size_bytes)
+        for page, count in with_holes.items()
+        for id_, size_bytes in _rows(page)
+        if id_ == _HOLE_ID
+    )
 
 
 def _rows(page: bytes) -> Iterator[tuple[bytes, int]]:

@@ -39,7 +39,7 @@ from collective.catalog.queries.committed_tree import check_readable
 from collective.catalog.state.validation import ID_BYTES, check_layout
 from collective.catalog.tree.operations import MAX_NUMBER
 from collective.core.errors import Refused
-from collective.core.layout import VersionLayout, bytes_beyond
+from collective.core.layout import VersionLayout, bytes_beyond, encrypted_holes_bytes
 from collective.core.sizes import KIB, by_size
 from collective.wire import feed_pb2, submit_pb2
 
@@ -50,7 +50,7 @@ class ChooseMembers(Protocol):
     """Chooses the members that shall hold a version, its writer (a member domain) first.
 
     `earlier`: the members assigned to the file's present version, each with the encrypted bytes of the new version that
-    it lacks. They keep the file if those bytes fit.
+    it lacks. They keep the file if those bytes fit. `holes_bytes`: the part of `encrypted_bytes` that takes no space.
     """
 
     def __call__(
@@ -59,6 +59,7 @@ class ChooseMembers(Protocol):
         version_id: bytes,
         encrypted_bytes: int,
         writer: str,
+        holes_bytes: int = 0,
         /,
         earlier: Mapping[str, int] = NO_MEMBERS,
     ) -> Sequence[str]: ...
@@ -73,7 +74,13 @@ Outcome = submit_pb2.OperationOutcome
 
 
 def writer_and_owner(
-    store: DataStore, version_id: bytes, encrypted_bytes: int, writer: str, /, earlier: Mapping[str, int] = NO_MEMBERS
+    store: DataStore,
+    version_id: bytes,
+    encrypted_bytes: int,
+    writer: str,
+    holes_bytes: int = 0,
+    /,
+    earlier: Mapping[str, int] = NO_MEMBERS,
 ) -> list[str]:
     """The least placement: its writer, and the owner."""
     return list(dict.fromkeys([writer, store.owner]))
@@ -319,8 +326,9 @@ class Batch:
         except Refused as error:
             return error.message
         encrypted = VersionLayout(layout.size_bytes, layout.chunk_size_bytes).encrypted_bytes
-        earlier = self._earlier(change, encrypted) if change.operation.HasField("set_content") else NO_MEMBERS
-        members = self._choose_members(self._store, layout.version_id, encrypted, self._domain, earlier=earlier)
+        holes = encrypted_holes_bytes(change.pages)
+        earlier = self._earlier(change, encrypted - holes) if change.operation.HasField("set_content") else NO_MEMBERS
+        members = self._choose_members(self._store, layout.version_id, encrypted, self._domain, holes, earlier=earlier)
         layout.members[:] = list(dict.fromkeys([self._domain, *members]))
         return ""
 

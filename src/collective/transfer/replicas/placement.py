@@ -41,6 +41,7 @@ class MemberChooser:
     needs_certain_space: bool = False
     _known: dict[str, CandidateMember] = field(default_factory=dict)  # at `_known_at`, less what was placed since
     _offered: dict[str, int] = field(default_factory=dict)  # what members may still take, at most
+    _counting_holes: Set[str] = frozenset()  # members of earlier releases: a sparse file takes its whole size there
     _known_at: int = -1  # the catalogue's change counter
 
     def __call__(
@@ -49,12 +50,17 @@ class MemberChooser:
         version_id: bytes,
         encrypted_bytes: int,
         writer: str,
+        holes_bytes: int = 0,
         /,
         earlier: Mapping[str, int] = NO_MEMBERS,
     ) -> Sequence[str]:
         self._refresh()
         own, able = self.own_domain, self.present - failed_members(self.catalog.writer)
         allowed = [self._known[domain] for domain in sorted({own, writer, *store.hosts} & self._known.keys())]
+        if holes_bytes:
+            too_small = {one for one in self._counting_holes if self._offered[one] < encrypted_bytes} - {own, writer}
+            allowed = [one for one in allowed if one.domain not in too_small or one.domain in earlier]
+            encrypted_bytes = max(1, encrypted_bytes - holes_bytes)
         wanted = PlacementInput(
             key=version_id,
             strategy=store.strategy,
@@ -81,6 +87,9 @@ class MemberChooser:
             members, away = reader.active_members(), self.often_away()
             self._known = {name: _candidate(reader, one, self.nodes, name in away) for name, one in members.items()}
             self._offered = {name: offered_by(reader, one) for name, one in members.items()}
+            self._counting_holes = {
+                name for name, one in members.items() if one.record and not one.record.HasField("free_bytes")
+            }
             self._known_at = counter
 
     def _ranked(

@@ -14,6 +14,7 @@ from collective.catalog.queries.copy_totals import CopyTotals, copy_totals
 from collective.catalog.retention.surplus_copies import Version, members_to_keep
 from collective.catalog.state.stores import SNAPSHOT_COPIES
 from collective.core.backoff import Backoff
+from collective.core.layout import VersionLayout, encrypted_holes_bytes
 from collective.transfer.replicas.placement import full_members
 from collective.wire import feed_pb2
 
@@ -30,8 +31,7 @@ FETCHED_AT_MOST = 8192  # versions of a DataStore assigned back here at once: ea
 class _Assignment:
     """The members that a version is placed on. Each of `members` is in one of `counted`, `away` and `replaced`."""
 
-    version_id: bytes
-    size_bytes: int
+    layout: feed_pb2.Layout
     members: list[str]
     writer: str
     source: str  # the writer, or the first member if a foreign writer is not among them
@@ -176,22 +176,25 @@ class Rebalancer:
         return bool(placements)
 
     def _assignment(self, version: Version, size_bytes: int, placed: list[str], gone: Set[str]) -> _Assignment:
-        own = self.catalog.own_domain
-        source = writer = next(iter(self.catalog.reader.layout(*version).members), "")
+        own, layout = self.catalog.own_domain, self.catalog.reader.layout(*version)
+        source = writer = next(iter(layout.members), "")
         if writer not in placed and writer != own:
             source = placed[0] if placed else ""
         blocked = self._blocked(version, size_bytes, placed)
         replaced = (missed_members(self.catalog.writer, version) | blocked) - {source, own}
         away = [one for one in placed if (one in gone or one in blocked) and one not in replaced]
         counted = [one for one in placed if one not in away and one not in replaced]
-        return _Assignment(version[1], size_bytes, placed, writer, source, counted, away, replaced)
+        return _Assignment(layout, placed, writer, source, counted, away, replaced)
 
     def _filled_up(self, store: DataStore, current: _Assignment, replicas: int, gone: Set[str]) -> list[str]:
         """The members that stay, and new ones until `replicas` of them count."""
         own, wanted = self.catalog.own_domain, replicas + len(current.away)
         has_left_home = own not in current.members
         with_spares = replace(store, replicas=wanted + len(current.replaced | self._stalled) + has_left_home)
-        chosen = self.choose(with_spares, current.version_id, current.size_bytes, current.source)
+        layout = current.layout
+        encrypted = VersionLayout(layout.size_bytes, layout.chunk_size_bytes).encrypted_bytes
+        holes = encrypted_holes_bytes(self.catalog.reader.pages_of(layout))
+        chosen = self.choose(with_spares, layout.version_id, encrypted, current.source, holes)
         able = [one for one in chosen if one not in gone and one not in current.replaced]
         if has_left_home:
             able.sort(key=lambda one: one == own)  # it moves from one of the others to the next
