@@ -1,6 +1,9 @@
-"""A folder in memory for databases, whose every write is synced: for tests that are not about that."""
+"""A folder in memory for databases, whose every write is synced: for tests that are not about that. And the
+size of objects."""
 
+import gc
 import os
+import sys
 import tempfile
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -23,6 +26,17 @@ def folder_in_memory(otherwise: Path) -> Iterator[Path]:
         return
     with tempfile.TemporaryDirectory(dir=MEMORY) as folder:
         yield Path(folder)
+
+
+def held_bytes(*objects: object) -> int:
+    """The size of these objects and of all that they refer to, without classes and functions."""
+    sizes: dict[int, int] = {}
+    waiting = [*objects]
+    while waiting:
+        if id(one := waiting.pop()) not in sizes and not callable(one):
+            sizes[id(one)] = sys.getsizeof(one)
+            waiting += gc.get_referents(one)
+    return sum(sizes.values())
 
 
 @pytest.fixture

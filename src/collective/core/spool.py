@@ -4,6 +4,7 @@ import os
 import pickle
 import tempfile
 import weakref
+import zlib
 from collections.abc import Iterable, Iterator, Sequence
 from pathlib import Path
 from typing import IO, overload
@@ -15,14 +16,15 @@ class Spool[Item](Sequence[Item]):
     """Grows at its end, and is quick to read in order or in reverse. For one thread at a time.
 
     The file in `folder` has no name, and goes with the spool or the process. The system's temporary folder would not
-    do: it often lies in memory. What cannot be written stays in memory, so a full disk fails no job.
+    do: it often lies in memory. What cannot be written stays in memory, compressed, so a full disk fails no job.
+    Without a `folder` all does.
     """
 
-    def __init__(self, folder: Path, items: Iterable[Item] = ()) -> None:
+    def __init__(self, folder: Path | None = None, items: Iterable[Item] = ()) -> None:
         self.folder = folder
         self._file: IO[bytes] | None = None
         self._file_bytes = 0
-        self._pages: list[range | bytes] = []  # where each lies in the file, or the page itself
+        self._pages: list[range | bytes] = []  # where each lies in the file, or the compressed page
         self._newest: list[Item] = []
         self._read_last: tuple[int, list[Item]] = -1, []
         self.extend(items)
@@ -40,7 +42,8 @@ class Spool[Item](Sequence[Item]):
     def spill(self) -> None:
         """Move full pages to the disk; readers get copies of their items. The last item always stays."""
         while len(self._newest) > PAGE_ITEMS:
-            self._pages.append(self._write(pickle.dumps(self._newest[:PAGE_ITEMS])))
+            page = pickle.dumps(self._newest[:PAGE_ITEMS])
+            self._pages.append(self._write(page) or zlib.compress(page, zlib.Z_BEST_SPEED))
             del self._newest[:PAGE_ITEMS]
 
     def __len__(self) -> int:
@@ -62,15 +65,17 @@ class Spool[Item](Sequence[Item]):
         number, inside = divmod(place, PAGE_ITEMS)
         return self._read(number)[inside] if number < len(self._pages) else self._newest[place - len(self)]
 
-    def _write(self, page: bytes) -> range | bytes:
+    def _write(self, page: bytes) -> range | None:
+        if self.folder is None:
+            return None
         try:
             if self._file is None:
                 self._file = tempfile.TemporaryFile(dir=self.folder, buffering=0)  # noqa: SIM115
                 weakref.finalize(self, self._file.close)
             if os.pwrite(self._file.fileno(), page, self._file_bytes) < len(page):
-                return page
+                return None
         except OSError:
-            return page
+            return None
         self._file_bytes += len(page)
         return range(self._file_bytes - len(page), self._file_bytes)
 
@@ -80,5 +85,7 @@ class Spool[Item](Sequence[Item]):
             if isinstance(page, range):
                 assert self._file is not None
                 page = os.pread(self._file.fileno(), len(page), page.start)
+            else:
+                page = zlib.decompress(page)
             self._read_last = number, pickle.loads(page)  # only this process has written it
         return self._read_last[1]
