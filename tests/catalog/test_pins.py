@@ -2,10 +2,12 @@
 
 import pytest
 from support.catalogs import FEDERATION, TestFederation, put_film, put_versions, steps
+from support.memory import held_bytes
 
 from collective.catalog import datastores, holdings
 from collective.catalog.retention.pins import missing_versions, pin, pinned, pinned_versions, unpin
 from collective.catalog.retention.surplus_copies import is_surplus_here
+from collective.core import spool
 from collective.wire import feed_pb2
 
 
@@ -80,3 +82,19 @@ def test_a_pin_is_searched_without_reading_the_rest_of_its_datastore(federation:
     few = steps(alice, lambda: ask(alice.writer, one))
     put_versions(alice, store, 100, [alice.own_domain])
     assert 0 < steps(alice, lambda: ask(alice.writer, one)) < 2 * few
+
+
+@pytest.mark.parametrize("ask", [pinned_versions, missing_versions])
+def test_the_versions_of_a_large_pin_are_not_held_in_memory(
+    federation: TestFederation, monkeypatch: pytest.MonkeyPatch, ask
+) -> None:
+    monkeypatch.setattr(spool, "PAGE_ITEMS", 20)
+    alice, bob = federation.catalogs["alice"], federation.add("bob")
+    store = datastores.create_datastore(alice.writer, b"/media", feed_pb2.MEDIA, 1, {}).feed_id
+    datastores.grant(alice.writer, b"/media", [feed_pb2.READ], f"bob@{FEDERATION}")
+    versions = put_versions(alice, store, 200, [alice.own_domain])
+    federation.sync()
+    pin(bob.writer, bob.reader.tree.resolve(b"/media", alice.own_domain))
+    found = ask(bob.writer, *pinned(bob.writer))
+    assert held_bytes(found) < held_bytes(list(found)) / 3
+    assert sorted(found) == sorted((version, 5000) for version in versions)

@@ -673,7 +673,7 @@ async def test_a_pinned_copy_that_lost_a_chunk_is_missing_again(world: World, is
     del disk.chunks[broken]
     await care.tick(2.0)
     (one,) = pins.pinned(world.carol.writer)
-    assert pins.missing_versions(world.carol.writer, one) == [(world.versions[0], 5000)]
+    assert list(pins.missing_versions(world.carol.writer, one)) == [(world.versions[0], 5000)]
 
 
 async def test_a_file_that_is_released_on_its_way_out_makes_way_for_another(

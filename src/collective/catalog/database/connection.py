@@ -24,6 +24,7 @@ import sqlite3
 import threading
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager
+from functools import partial
 from itertools import chain, islice
 from operator import length_hint
 from pathlib import Path
@@ -39,6 +40,7 @@ from collective.core.errors import CollectiveError, Misconfigured, Unreachable
 from collective.core.file_lookup import exists
 from collective.core.observe import SILENT, Observer
 from collective.core.schema import SCHEMA_VERSION, database_uri
+from collective.core.spool import Spool
 from collective.wire import feed_pb2
 
 BUSY_MILLISECONDS = 10_000
@@ -166,17 +168,25 @@ class Database:
             cache[key] = tuple(found)
         return found
 
+    def spooled_rows(self, query: str, *values: object) -> Sequence[Any]:
+        """As `rows`, for a query with a row for each file: they lie on the disk when they are many."""
+        return self._collect(query, values, partial(Spool, self.path.parent))
+
     def _query(self, query: str, values: Sequence[object]) -> list[tuple[Any, ...]]:
+        return self._collect(query, values, sqlite3.Cursor.fetchall)
+
+    def _collect[Rows](self, query: str, values: Sequence[object], collect: Callable[[sqlite3.Cursor], Rows]) -> Rows:
         connection, lock = self._connection()
         try:
             with lock:
                 in_transaction = connection.in_transaction  # a failure may end it, and a retry see a later state
                 try:
-                    return connection.execute(query, values).fetchall()
+                    return collect(connection.execute(query, values))
                 except sqlite3.OperationalError as error:
                     if in_transaction or _code(error) not in NO_TEMPORARY_FILE:
                         raise
-                    return _rows_in_memory(connection, query, values)
+                    with _sorting_in_memory(connection):
+                        return collect(connection.execute(query, values))
         except sqlite3.Error as error:
             raise self._error(error) from error
 
@@ -366,12 +376,13 @@ def _blob_bytes(*rows: Sequence[object]) -> int:
     return sum(map(length_hint, chain(*rows)))
 
 
-def _rows_in_memory(connection: sqlite3.Connection, query: str, values: Sequence[object]) -> list[tuple[Any, ...]]:
-    """The rows of a query whose sort found the disk full. Not for the connection that writes: the pragma would
+@contextmanager
+def _sorting_in_memory(connection: sqlite3.Connection) -> Iterator[None]:
+    """For a query whose sort found the disk full. Not for the connection that writes: the pragma would
     drop its temporary triggers."""
     connection.execute("PRAGMA temp_store = MEMORY")
     try:
-        return connection.execute(query, values).fetchall()
+        yield
     finally:
         connection.execute("PRAGMA temp_store = DEFAULT")
 

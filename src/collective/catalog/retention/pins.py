@@ -4,7 +4,7 @@ A pin is on an inode, so it goes along when the file or folder is renamed. Such 
 not placed, so their owner makes no fewer elsewhere.
 """
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from typing import NamedTuple
 
 from collective.catalog.feeds.writer import FeedWriter
@@ -100,14 +100,14 @@ def pinned(writer: FeedWriter) -> list[Pinned]:
     return found
 
 
-def pinned_versions(writer: FeedWriter, one: Pinned) -> list[tuple[bytes, int]]:
+def pinned_versions(writer: FeedWriter, one: Pinned) -> Sequence[tuple[bytes, int]]:
     """(version id, plain bytes) of the present contents below a pin; small files have none."""
-    return writer.database.rows(_CONTENTS_BELOW, one.store.store_number, one.number)
+    return writer.database.spooled_rows(_CONTENTS_BELOW, one.store.store_number, one.number)
 
 
-def missing_versions(writer: FeedWriter, one: Pinned) -> list[tuple[bytes, int]]:
+def missing_versions(writer: FeedWriter, one: Pinned) -> Sequence[tuple[bytes, int]]:
     """Those of `pinned_versions` that this home does not hold yet."""
-    return writer.database.rows(
+    return writer.database.spooled_rows(
         f"{_CONTENTS_BELOW} AND NOT EXISTS (SELECT 1 FROM held h WHERE h.feed_id = ?3 AND h.version_id = i.version_id)"
         " AND NOT EXISTS (SELECT 1 FROM copies c WHERE c.feed_id = ?3 AND c.version_id = i.version_id"
         " AND c.domain = ?4 AND c.held)",

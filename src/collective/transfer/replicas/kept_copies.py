@@ -5,7 +5,7 @@ capacity is free; deletion removes these copies first when space is needed.
 """
 
 import asyncio
-from collections.abc import Awaitable, Callable, Iterable
+from collections.abc import Awaitable, Callable, Iterable, Sequence
 from contextlib import AsyncExitStack
 from dataclasses import dataclass, field
 from functools import partial
@@ -82,7 +82,7 @@ class KeptCopies:
     async def _readable_pins(self) -> list[Pinned]:
         return [one for one in await asyncio.to_thread(pinned, self.catalog.writer) if one.store.readable]
 
-    async def _download(self, lacking: Iterable[tuple[Pinned, list[tuple[bytes, int]]]], now: float) -> None:
+    async def _download(self, lacking: Iterable[tuple[Pinned, Sequence[tuple[bytes, int]]]], now: float) -> None:
         """First the pin that lacks the fewest bytes: tonight's film does not wait for a library. Returns early when
         the next search is due. Failures put that off, or retries at an absent home would take all the time."""
         clock = self.catalog.clock.monotonic
@@ -97,7 +97,7 @@ class KeptCopies:
                 if any(version_id in self.reasons for version_id, _ in part):
                     ends_at += SEARCH_PAUSE_FACTOR * (clock() - began)
 
-    def _search(self, one: Pinned) -> list[tuple[bytes, int]]:
+    def _search(self, one: Pinned) -> Sequence[tuple[bytes, int]]:
         """The versions that a pin lacks. Changes in other DataStores or homes cause no new search of a complete pin."""
         inode, state = (one.store.feed_id, one.number), search_state(self.catalog.writer, one)
         lacking = [] if state == self._whole_pins[inode] else missing_versions(self.catalog.writer, one)
