@@ -2,12 +2,13 @@
 
 import errno
 from collections import Counter
+from typing import Any
 
 import pytest
 from support.catalogs import TestFederation, commit_path, operation_id, put, put_versions, steps
 
 from collective.catalog import Catalog, datastores
-from collective.catalog.commit import inode_numbers
+from collective.catalog.commit import inode_numbers, store_rules
 from collective.catalog.commit.batch import commit_operations
 from collective.catalog.limits import DAY_SECONDS
 from collective.catalog.queries.space_used import FEW_ENTRIES, count_used, quota_left
@@ -412,3 +413,23 @@ def test_a_quota_that_is_set_later_counts_what_the_member_added_to_anothers_file
 def test_an_attribute_name_that_listxattr_cannot_return_is_refused(federation: TestFederation, name: bytes) -> None:
     bob = Bob(federation, limited(federation.catalogs["alice"], quota_bytes=1000))
     assert (bob.label(b"/safe", b"", name), bob.label(b"/safe", b"")) == (errno.EINVAL, 0)
+
+
+def test_checking_many_removals_keeps_few_inodes_and_judges_the_last(
+    federation: TestFederation, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(store_rules, "REMOVALS_PER_VIEW", 4)
+    alice, bob = federation.catalogs["alice"], federation.add("bob")
+    store = datastores.create_datastore(alice.writer, b"/media", feed_pb2.MEDIA, 1, {})
+    datastores.grant(alice.writer, b"/media", [feed_pb2.READ], "bob@media.collective")
+    put_versions(alice, store.feed_id, 30, [alice.own_domain])
+    federation.sync()
+    files = alice.reader.tree.list(alice.reader.tree.resolve(b"/media").ino)
+    removals = [feed_pb2.TreeOperation(unlink={"parent": 1, "name": name, "inode": one.number}) for name, one in files]
+    checks: Any = store_rules.check_removals(alice.writer, store, removals, federation.clock.wall())
+    kept = [len(checks.gi_frame.f_locals["view"].tables._inodes) for _ in checks]
+    assert (len(kept), max(kept)) == (30, 4)
+    queued = [feed_pb2.TreeOperation(unlink={"parent": 1, "name": b"new", "inode": 1 << 30})] * 9
+    at_bob, now = bob.reader.store(store.feed_id), federation.clock.wall()
+    with pytest.raises(Refused):
+        list(store_rules.check_removals(bob.writer, at_bob, [*queued, removals[0]], now))

@@ -8,6 +8,7 @@ import stat
 from collections import Counter
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
+from itertools import batched
 
 from collective.catalog.commit.authorization import WritersRights
 from collective.catalog.commit.preconditions import CommitView
@@ -28,6 +29,7 @@ from collective.catalog.tree.operations import RENAME_EXCHANGE, InodeRow
 from collective.core.errors import Refused
 from collective.wire import feed_pb2
 
+REMOVALS_PER_VIEW = 512  # a view keeps each inode that it has read, 0.6 kB
 Refusal = tuple[str, int]
 """(reason, errno)."""
 
@@ -36,16 +38,17 @@ def check_removals(
     writer: FeedWriter, store: DataStore, removals: Iterable[feed_pb2.TreeOperation], now: float
 ) -> Iterator[None]:
     """Judge this home's unlinks by rights and append-only without applying them, one at each step. Raises: Refused."""
-    view = CommitView(writer.reader, store)
-    rights = WritersRights(writer, view, writer.own_domain, now)
-    append_only = AppendOnly(writer, view, writer.own_domain, now) if store.limits.append_only else None
-    for operation in removals:
-        if (node := view.node(operation.unlink.inode)) is not None:  # else it is only queued here
-            if reason := rights.check(operation):
-                raise Refused(reason)
-            if append_only is not None and not node.is_directory and not append_only.allows(operation):
-                raise Refused(refusal(store))
-        yield
+    for some in batched(removals, REMOVALS_PER_VIEW, strict=False):
+        view = CommitView(writer.reader, store)
+        rights = WritersRights(writer, view, writer.own_domain, now)
+        append_only = AppendOnly(writer, view, writer.own_domain, now) if store.limits.append_only else None
+        for operation in some:
+            if (node := view.node(operation.unlink.inode)) is not None:  # else it is only queued here
+                if reason := rights.check(operation):
+                    raise Refused(reason)
+                if append_only is not None and not node.is_directory and not append_only.allows(operation):
+                    raise Refused(refusal(store))
+            yield
 
 
 class StoreRules:
