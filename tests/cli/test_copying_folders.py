@@ -12,6 +12,7 @@ import tempfile
 import time
 from collections.abc import Callable, Iterator
 from datetime import UTC, datetime
+from itertools import takewhile
 from pathlib import Path
 from typing import Any
 from unittest.mock import Mock
@@ -19,15 +20,17 @@ from unittest.mock import Mock
 import pytest
 from click.testing import CliRunner, Result
 from support.homes import wait_for
-from support.memory import folder_in_memory
+from support.memory import folder_in_memory, held_bytes
 from support.power import synced_inodes
 
 from collective.catalog import Reader
 from collective.catalog.queries.joined_tree import JoinedTree
+from collective.catalog.requests import packed_map
 from collective.cli import trash
 from collective.cli.files import _print_put
 from collective.cli.main import collective
 from collective.cli.times import note_what_is_gone
+from collective.core import spool
 from collective.core.errors import Full, Misconfigured, Refused, Unreachable, moved_error
 from collective.core.timestamps import EARLIEST_NS
 from collective.daemon.commands import fetch_file, get, local_tree, many_files, put, put_contents, source_removal
@@ -587,6 +590,45 @@ def test_a_further_name_fails_with_the_first_in_get(
     monkeypatch.setattr(get, "fetch_file", Mock(side_effect=Misconfigured("cannot write it")))
     told = library.told("get", "/media/in", tmp_path, fails=True)
     assert ((tmp_path / "b").read_text(), told["files"], len(told["failed"])) == ("b", 0, 2)
+
+
+@pytest.mark.parametrize("fails", [False, True])
+def test_get_keeps_neither_a_path_nor_an_error_in_memory_for_each_hard_link(
+    library: Library, source: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, fails: bool
+) -> None:
+    monkeypatch.setattr(packed_map, "PLAIN_ITEMS", 1)
+    monkeypatch.setattr(spool, "PAGE_ITEMS", 4)
+    for number in range(30):
+        (first := source / os.fsdecode(b"a\xff%d" % number)).write_text(str(number))
+        os.link(first, source / f"b{number}")
+    library.run("put", source, "/media/in")
+    copies: list[Any] = []
+    monkeypatch.setattr(get._Copy, "_sync_names", lambda copy, top: copies.append(copy))
+    if fails:
+        monkeypatch.setattr(get, "fetch_file", Mock(side_effect=Unreachable("bob is away")))
+    told = library.told("get", "/media/in", tmp_path / "back", fails=fails)
+    assert held_bytes(copies[0]._first_names, copies[0]._errors) < 30 * 150
+    assert (told["files"], len(told["failed"])) == ((0, 60) if fails else (60, 0))
+    assert fails or shape(tmp_path / "back") == shape(source)
+
+
+def test_put_lists_and_orders_hard_links_in_little_memory(source: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(packed_map, "PLAIN_ITEMS", 1)
+    for number in range(100):
+        (source / f"{number}a").touch()
+        for letter in "bcd":
+            os.link(source / f"{number}a", source / f"{number}{letter}")
+    (source / "last").mkdir()
+    listing: Any = local_tree.read_tree(source, b"/in", many_files.LeftOut(), many_files.Failures())
+    files = list(takewhile(lambda file: file.path != b"/in/last", listing))
+    assert held_bytes(listing.gi_frame.f_locals["first_names"]) < 100 * 20
+    ordered: Any = local_tree.with_links_together(files)
+    assert next(ordered).is_folder
+    text_bytes = sum(len(file.source_text) + len(file.path) for file in files if file.same_file)
+    assert held_bytes(ordered.gi_frame.f_locals["links"]) < 4 * text_bytes
+    assert [(one.source, one.path, one.same_file) for one in ordered] == [
+        (one.source, one.path, one.same_file) for one in files[1:]
+    ]
 
 
 def test_a_file_whose_first_name_is_blocked_is_fetched_under_its_others(

@@ -80,7 +80,7 @@ async def test_each_written_file_is_saved_under_a_name_of_its_own(
     assert outbox.pending(world.bob.writer)[3].path == b"/media/folder/his/text"
     monkeypatch.setattr(save_pending, "open_read_side", lambda *_: nullcontext(Mock(reader=world.bob.reader)))
     saved, failures = await save_pending.save_pending(Mock(mounts=tmp_path), tmp_path / "saved", Mock())
-    assert (saved, failures.errors) == (4, [])
+    assert (saved, list(failures.errors)) == (4, [])
     top = tmp_path / "saved/media"
     assert top.parent.stat().st_mode & 0o777 == 0o700
     assert {str(path.relative_to(top)): path.read_bytes() for path in top.rglob("*") if path.is_file()} == {
@@ -262,7 +262,7 @@ async def test_a_file_that_an_adoption_moves_to_a_queue_that_was_read_already_is
     world.create(100, b"text", inline=b"A")
     monkeypatch.setattr(save_pending, "QueuedLinks", read_and_move)
     saved, failures = await save_pending.save_pending(Mock(mounts=tmp_path), tmp_path / "saved", Mock())
-    assert (saved, failures.errors) == (1, [])
+    assert (saved, list(failures.errors)) == (1, [])
 
 
 async def test_only_its_writer_opens_a_queued_version_without_read_and_no_committed_one(world: World) -> None:

@@ -147,7 +147,7 @@ async def test_put_goes_on_when_its_ticket_is_voided(tmp_path: Path) -> None:
         await put._Put(control, side, store, "", put.PutOptions(), result, progress, None, 0).run(files)
     finally:
         await node.stop()
-    assert (result.failures.errors, result.files) == ([], 3)
+    assert (list(result.failures.errors), result.files) == ([], 3)
     assert advance.call_args.args[0] == result.bytes
 
 

@@ -150,7 +150,7 @@ def put(
                 error.hint = "see `collective status`, then type the same command again: it sends only what is missing"
             raise
     if wants_json() and results:
-        results[0].failures.errors += failed_sources.errors
+        results[0].failures.errors.extend(failed_sources.errors)
         print_json({"address": address, **_put_document(results)})
     if problems:
         *others, last = problems.values()

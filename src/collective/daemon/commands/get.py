@@ -18,6 +18,7 @@ from collective.catalog import Inline, Node, VersionReference, is_returning
 from collective.catalog.models import folder_entries
 from collective.catalog.permissions import path_covers
 from collective.catalog.queries.past_tree import PastTree
+from collective.catalog.requests.packed_map import PackedMap
 from collective.catalog.retention.pins import nested_datastores
 from collective.core.clock import Clock
 from collective.core.errors import CollectiveError, Conflict, Full, Misconfigured, NotFound, Refused, Unreachable
@@ -144,9 +145,9 @@ class _Copy:
         self._folders: Spool[tuple[Node, Path]] = Spool(home.path)
         self._files: Spool[tuple[Node, Path]] = Spool(home.path)
         self._total_bytes = 0
-        self._first_names: dict[int, Path] = {}
+        self._first_names: PackedMap[int, bytes] = PackedMap()  # by ino
         self._other_names: Spool[tuple[Node, Path]] = Spool(home.path)
-        self._errors: dict[int, CollectiveError] = {}  # by ino
+        self._errors: dict[int, int] = {}  # by ino in `_first_names`: its place among the failures
         self._taken: set[Path] = set()  # targets that are named like partial files
         self._homes: set[Path] = set()  # targets that were a home or a node's storage before
 
@@ -173,7 +174,7 @@ class _Copy:
             self._finish_folder(folder, target, is_top=target == destination)
         await asyncio.to_thread(self._sync_names, destination)
         if not node.is_directory and self._result.failures.errors:
-            raise self._result.failures.errors[0][1]
+            raise self._result.failures.error_at(0)
 
     def _walk(self, top: Node, destination: Path) -> None:
         """Create the folders, symbolic links and special files, and queue the regular files."""
@@ -239,7 +240,7 @@ class _Copy:
         """Queue a regular file or a hard link to one; create a symbolic link or special file at once. Raises:
         Misconfigured, Full, Conflict."""
         if stat.S_ISREG(node.mode):
-            if node.link_count > 1 and self._first_names.setdefault(node.ino, target) != target:
+            if node.link_count > 1 and self._first_names.setdefault(node.ino, bytes(target)) != bytes(target):
                 self._other_names.extend([(node, target)])
             else:
                 self._files.extend([(node, target)])
@@ -288,7 +289,9 @@ class _Copy:
         except CollectiveError as error:
             if isinstance(error, Unreachable) and not error.hint:
                 error.hint = "when that home can give it again, type the same command again: it keeps what has arrived"
-            self._errors[node.ino] = self._result.failures.add(target, error)
+            place = self._result.failures.add(target, error)
+            if node.ino in self._first_names:
+                self._errors[node.ino] = place
             return
         if node.mode & SET_ID_BITS:
             self._result.left_out.add("copied without its set-user-ID and set-group-ID bits", target)
@@ -309,13 +312,14 @@ class _Copy:
 
     async def _link(self, node: Node, target: Path, progress: Progress) -> None:
         """Create a hard link. If the file's first name could not be written, fetch the file under this one."""
-        if isinstance(self._errors.get(node.ino), Misconfigured):
+        error = self._result.failures.error_at(self._errors[node.ino]) if node.ino in self._errors else None
+        if isinstance(error, Misconfigured):
             del self._errors[node.ino]
-            self._first_names[node.ino] = target
+            self._first_names[node.ino] = bytes(target)
             await self._fetch(node, target, progress)
             return
-        if node.ino in self._errors:  # another file may stand at the first name
-            self._result.failures.add(target, self._errors[node.ino])
+        if error is not None:  # another file may stand at the first name
+            self._result.failures.add(target, error)
             return
         with self._result.failures.catching(target):
             if _make_hard_link(self._first_names[node.ino], target, self._taken):
@@ -385,7 +389,7 @@ def _make_folder(folder: Node, target: Path, *, top: bool = False) -> None:
             target.chmod(target.stat().st_mode | stat.S_IRWXU)
 
 
-def _make_hard_link(first: Path, target: Path, taken: set[Path]) -> bool:
+def _make_hard_link(first: bytes, target: Path, taken: set[Path]) -> bool:
     """False if the disk has no hard links, or the folders are on two disks of a pool. Raises: Misconfigured, Full."""
     try:
         with replacing(target, taken) as partial:

@@ -13,8 +13,10 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import cached_property
+from itertools import batched
 from pathlib import Path
 
+from collective.catalog.requests.packed_map import PackedMap
 from collective.chunks.disk import MARKER
 from collective.core.errors import Conflict, Misconfigured, NotFound, Refused
 from collective.core.file_lookup import exists, glob
@@ -109,7 +111,7 @@ def read_tree(
     if not stat.S_ISDIR(status.st_mode):
         raise Refused(f"{source} is neither a file nor a folder")
     waiting = [LocalFile(str(source), path, status)]
-    first_names: dict[tuple[int, ...], bytes] = {}
+    first_names: PackedMap[tuple[int, ...], bytes] = PackedMap()
     while waiting:
         folder = waiting.pop()
         yield folder
@@ -123,7 +125,7 @@ def read_tree(
 
 
 def _inside(
-    folder: LocalFile, left_out: LeftOut, failures: Failures, first_names: dict[tuple[int, ...], bytes]
+    folder: LocalFile, left_out: LeftOut, failures: Failures, first_names: PackedMap[tuple[int, ...], bytes]
 ) -> Iterator[LocalFile]:
     """One folder's names, sorted."""
     try:
@@ -152,15 +154,15 @@ def with_links_together(files: Sequence[LocalFile]) -> Iterator[LocalFile]:
     """The order in which to store the files. Hard links of one file are adjacent: only a commit with all of them makes
     a new version of it, and in a move only removing the last one frees its space. They come last, when all folders
     exist."""
-    links: defaultdict[bytes, list[tuple[str, bytes]]] = defaultdict(list)
+    links = defaultdict[bytes, bytearray](bytearray)  # sources and paths, each with a NUL: half the memory of a list
     for file in files:
         if file.same_file:
-            links[file.same_file].append((file.source_text, file.path))
+            links[file.same_file] += b"%b\0%b\0" % (os.fsencode(file.source_text), file.path)
     yield from (file for file in files if not file.same_file and file.path not in links)
     for first in (file for file in files if file.path in links):
         yield first
-        for source, path in links.pop(first.path):
-            yield LocalFile(source, path, first.status, first.path)
+        for source, path in batched(bytes(links.pop(first.path)).split(b"\0")[:-1], 2, strict=True):
+            yield LocalFile(os.fsdecode(source), path, first.status, first.path)
 
 
 def _present_status(file: LocalFile) -> os.stat_result:

@@ -8,6 +8,7 @@ from dataclasses import dataclass, field
 from collective.catalog.tree.namespace import conflict_name
 from collective.core.errors import CollectiveError
 from collective.core.sizes import MIB, format_count
+from collective.core.spool import Spool
 
 PORTION_FILES = 240  # with their folders they fit into one turn of the coordinator's writer
 PORTION_BYTES = 16 * MIB  # a large file is a portion nearly by itself: one film after the other
@@ -89,14 +90,17 @@ class LeftOut:
 
 @dataclass
 class Failures:
-    """Files that were not copied, while the others of their folder were."""
+    """Files that were not copied, while the others of their folder were. A million may fail for one reason."""
 
-    errors: list[tuple[str, CollectiveError]] = field(default_factory=list)
+    errors: Spool[tuple[str, CollectiveError]] = field(default_factory=Spool)
 
-    def add(self, name: object, error: CollectiveError) -> CollectiveError:
-        """Returns the error as it is kept: without its frames, which may hold the file's content."""
-        self.errors.append((str(name), kept := error.bare()))
-        return kept
+    def add(self, name: object, error: CollectiveError) -> int:
+        """Returns its place, for `error_at`. It is kept without its frames, which may hold the file's content."""
+        self.errors.extend([(str(name), error.bare())])
+        return len(self.errors) - 1
+
+    def error_at(self, place: int) -> CollectiveError:
+        return self.errors[place][1]
 
     @contextmanager
     def catching(self, name: object) -> Iterator[None]:
@@ -119,6 +123,6 @@ class Failures:
     def raise_first(self, what: str) -> None:
         """Raises: an error of the first one's kind that counts them all; nothing when there are none."""
         if self.errors:
-            _, error = self.errors[0]
+            error = self.error_at(0)
             files = format_count(len(self.errors), "file")
             raise type(error)(f"{files} {what}; the first: {error.message}", error.hint)

@@ -112,7 +112,7 @@ async def put_path(
             if not (result.kept or result.failures.errors) and (left := await asyncio.to_thread(removal.leftover)):
                 result.notes.append(f"{source} still has files that came meanwhile or were left out, such as {left}")
         if len(files) == 1 and not files[0].is_folder and result.failures.errors:
-            raise result.failures.errors[0][1]
+            raise result.failures.error_at(0)
         result.seconds = clock.monotonic() - began
         if result.refused_by_members or (result.staged and options.level is None):
             level_timeout_seconds = 0.0  # no second home can take it now
@@ -183,7 +183,7 @@ class _Put:
     removal: SourceRemoval | None
     level_timeout_seconds: float
     _stored: list[_CommittedBatch] = field(default_factory=list)
-    _errors: dict[bytes, CollectiveError] = field(default_factory=dict)  # by path in the library
+    _errors: dict[bytes, int] = field(default_factory=dict)  # by path in `_linked`: its place among the failures
     _linked: set[bytes] = field(default_factory=set)  # the paths of files that get hard links
     _unsafe: set[bytes] = field(default_factory=set)  # those of them that may lie on a failed node
     _contents: ContentUploader = field(init=False)
@@ -247,14 +247,17 @@ class _Put:
                 if committing is not None:
                     await committing
                 committing = group.create_task(self._commit(ready))
-        failed = {name for name, _ in self.result.failures.errors}
+        failed = {str(file.source) for file in files if file.is_folder} if self.result.failures.errors else set()
+        failed.intersection_update(name for name, _ in self.result.failures.errors)
         folders = (file for file in files if file.is_folder and str(file.source) not in failed)
         for portion in portions(folders, lambda file: 0):  # again: creating their contents has changed their times
             await self._commit(await self._upload(portion))
         return self._stored
 
     def _fail(self, file: LocalFile, error: CollectiveError) -> None:
-        self._errors[file.path] = self.result.failures.add(file.source, error)
+        place = self.result.failures.add(file.source, error)
+        if file.path in self._linked:
+            self._errors[file.path] = place
 
     async def _upload(self, portion: list[LocalFile]) -> list[UploadedFile]:
         """Encrypt and upload the files of a portion. Those that cannot be stored are added to the failures."""
@@ -272,7 +275,7 @@ class _Put:
         again, once."""
         for one in ready:
             if one.file.same_file in self._errors:  # it would be linked to the older file at that path
-                self._fail(one.file, self._errors[one.file.same_file])
+                self._fail(one.file, self.result.failures.error_at(self._errors[one.file.same_file]))
         ready = [one for one in ready if one.file.same_file not in self._errors]
         if not ready:
             return

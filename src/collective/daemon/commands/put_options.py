@@ -92,4 +92,4 @@ class PutResult:
         self.unread_files += other.unread_files
         self.notes += other.notes
         self.left_out.add_all(other.left_out)
-        self.failures.errors += other.failures.errors
+        self.failures.errors.extend(other.failures.errors)
