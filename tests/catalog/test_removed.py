@@ -767,3 +767,17 @@ def test_later_removals_elsewhere_do_not_hide_the_trash_of_a_path(
         put(alice, b"/photos/2027/%c" % name)
         remove(alice, b"/photos/2027/%c" % name)
     assert [item.path for item in list_removed(alice.writer, asked, "")] == [b"/photos/2026/summer/one.jpg"]
+
+
+def test_choosing_what_to_empty_reads_no_list_with_a_row_for_each_file(
+    alice: Catalog, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    for number in range(20):
+        put(alice, b"/photos/many/%d" % number, b"x")
+    remove(alice, b"/photos/many")
+    store, lengths, rows = alice.reader.datastores()[0], list[int](), alice.database.rows
+    monkeypatch.setattr(alice.database, "rows", lambda *query: lengths.append(len(found := rows(*query))) or found)
+    below = release.inodes_below(alice.writer, store, b"many")
+    last_seq = alice.reader.head(store.feed_id).seq
+    assert release.with_history(alice.writer, store, below, last_seq, removed_only=True) == sorted(below)
+    assert max(lengths) < 20 < len(below)

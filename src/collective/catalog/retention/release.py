@@ -193,12 +193,12 @@ def inodes_below(
     the removed backup files that count as its versions. Not for event loops."""
     names = [*filter(None, path.split(b"/"))]
     backups = removed_backups(writer.reader, store, names) if with_backups and top == ROOT_NUMBER else ()
-    below = writer.database.column(
+    below = writer.database.spooled_rows(
         f"WITH RECURSIVE below(n) AS (SELECT value FROM json_each(?2) {AND_BELOW}) SELECT n FROM below",
         store.store_number,
         json.dumps(sorted(inodes_at(writer.reader, store, names, top))),
     )
-    return [*below, *backups]
+    return [*(number for (number,) in below), *backups]
 
 
 def with_history(
@@ -207,7 +207,7 @@ def with_history(
     """Those of the inodes (None: of all) that have a content which ended by that entry, in order. `removed_only`: and
     are in the trash, as `ended` sees it."""
     among = "?2 = 'null'" if inodes is None else "inode IN (SELECT value FROM json_each(?2))"
-    return writer.database.column(
+    rows = writer.database.spooled_rows(
         f"SELECT DISTINCT inode FROM history h WHERE store = ?1 AND {among}"
         f" AND replaced_change < ?3 AND (NOT ?4 OR {_IN_TRASH} AND {_REMOVED_BY} < ?3) ORDER BY inode",
         store.store_number,
@@ -215,6 +215,7 @@ def with_history(
         (last_seq + 1) * CHANGES_PER_SEQ,
         removed_only,
     )
+    return [number for (number,) in rows]
 
 
 def would_end(writer: FeedWriter, store: DataStore, inodes: Sequence[int] | None, *, removed_only: bool) -> GivenUp:

@@ -104,13 +104,14 @@ class TrashService:
         """The inodes at and below each place (None: all), and a hash of those with an earlier content at `heads`.
         Where places overlap, the first has the inode."""
         writer, selected, digest = self.catalog.writer, list[list[int] | None](), blake3()
-        taken = defaultdict[bytes, set[int]](set)
+        earlier = defaultdict[bytes, list[list[int]]](list)  # what each place before has, by DataStore
         for store, folder, top in places:
             inodes = None
             if folder or top != ROOT_NUMBER:
                 below = release.inodes_below(writer, store, folder, with_backups=with_versions, top=top)
-                inodes = [inode for inode in below if inode not in taken[store.feed_id]]
-                taken[store.feed_id].update(inodes)
+                taken = set[int]().union(*earlier[store.feed_id])
+                inodes = [inode for inode in below if inode not in taken]
+                earlier[store.feed_id].append(inodes)
             selected.append(inodes)
             if head := heads.get(store.feed_id):
                 meant = release.with_history(writer, store, inodes, head.seq, removed_only=not with_versions)
