@@ -4,11 +4,12 @@ What was removed together is restored together: removals inside a folder with pa
 file that was removed from it weeks before stays removed.
 """
 
+import heapq
 import json
 import stat
 from array import array
 from collections import defaultdict
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from functools import cache, partial
 from itertools import islice
 from shlex import quote
@@ -306,14 +307,15 @@ class _Restore:
         for name, node in folder_entries((self._past if self._copied_at else self._plan.tree).list, folder.ino):
             is_folder = node.is_directory and node.store_id == store.feed_id
             yield name, (node, None) if is_folder and committed_mode(self._plan.writer, store, node.number) else None
-        rows = self._plan.writer.database.rows(
+        gone = self._plan.writer.database.spooled_rows(
             "SELECT name, inode, change FROM gone INDEXED BY gone_by_name WHERE store = ? AND parent = ?"
-            " AND change >= ?",
+            " AND change >= ? ORDER BY name, change DESC",
             store.store_number,
             folder.number,
             self._changes[0],
         )
-        rows = sorted(rows + self._links.pop(folder.number, []), key=lambda row: (row[0], -row[2]))
+        links = sorted(self._links.pop(folder.number, []), key=_by_name_and_newest)
+        rows = Spool(self._plan.changes.folder, heapq.merge(gone, links, key=_by_name_and_newest))
         yield from ((name, find_kept(self._plan, number)) for name, number, change in rows if change > self._copied_at)
         for name, node in folder_entries(self._intact.list, folder.ino) if self._copied_at else ():
             if not node.is_directory:
@@ -348,6 +350,10 @@ class _Restore:
         node, content = kept
         is_alike = (existing.mode, existing.mtime_ns) == (node.mode, node.mtime_ns)
         return is_alike and stat.S_ISREG(node.mode) and self._plan.tree.content(existing).to_content() == content
+
+
+def _by_name_and_newest(row: tuple[bytes, int, int]) -> tuple[bytes, int]:
+    return row[0], -row[2]
 
 
 def _restore_candidates(plan: Planner, request: control_pb2.RestoreRemoved, names: list[bytes]) -> list[int]:
@@ -404,12 +410,12 @@ def _not_found_hint(plan: Planner, request: control_pb2.RestoreRemoved, names: l
     return "see what is: collective trash list. What was moved, also to a file manager's trash, is under its last path"
 
 
-def _removals(writer: FeedWriter, store: DataStore, start: int) -> Iterator[list[_Removal]]:
+def _removals(writer: FeedWriter, store: DataStore, start: int) -> Iterator[Iterable[_Removal]]:
     """The restorable removals of an inode and of everything below it; one folder per step."""
 
-    def removed(condition: str, number: int) -> list[tuple[int, _Removal]]:
-        """(inode when something was removed from inside it, else 0; its removal)."""
-        rows = writer.database.rows(
+    def removed(condition: str, number: int) -> Sequence[tuple[Any, ...]]:
+        """(inode when something was removed from inside it, else 0; the fields of its removal)."""
+        return writer.database.spooled_rows(
             "SELECT g.inode * EXISTS (SELECT 1 FROM gone i WHERE i.store = ?1 AND i.parent = g.inode), h.change,"
             " g.change, h.replaced_ns, h.size_bytes, g.change > lead(h.change, 1, (SELECT n.content_change FROM links l"
             " CROSS JOIN inodes n ON n.store = ?1 AND n.number = l.inode WHERE l.store = ?1 AND l.parent = g.parent"
@@ -419,15 +425,14 @@ def _removals(writer: FeedWriter, store: DataStore, start: int) -> Iterator[list
             store.feed_id,
             number,
         )
-        return [(inode, _Removal(*removal)) for inode, *removal in rows]
 
-    yield [removal for _, removal in removed("g.inode = ?3", start)]
+    yield (_Removal(*removal) for _, *removal in removed("g.inode = ?3", start))
     folders = [start]
     while folders:
         folder = folders.pop()
         found = removed(_IN_FOLDER.format("?3"), folder)
-        yield [removal for _, removal in found]
-        folders += [inode for inode, _ in found if inode]
+        yield (_Removal(*removal) for _, *removal in found)
+        folders += [inode for inode, *_ in found if inode]
         subfolders = f"SELECT i.number {CHILDREN} AND (i.mode & 61440) = 16384"
         folders += writer.database.column(subfolders, store.store_number, folder)
 
