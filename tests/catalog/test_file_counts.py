@@ -3,7 +3,7 @@
 import random
 
 import pytest
-from support.catalogs import TestFederation, check_counts, operation_id, put, put_versions
+from support.catalogs import TestFederation, check_counts, operation_id, put, put_versions, steps
 
 from collective.catalog import Catalog, datastores, holdings
 from collective.catalog.file_counts import LEAST_ONE_BY_ONE
@@ -80,6 +80,20 @@ def test_a_commit_is_counted_as_soon_as_readers_see_it(alice: Catalog) -> None:
     alice.database.after_commit.insert(0, lambda: counted.append(alice.file_counts.of(store.feed_id).files))
     put_versions(alice, store.feed_id, 1, [ALICE])
     assert counted[-1] == 1
+
+
+def test_counting_a_loss_costs_the_same_whatever_the_datastore_holds(alice: Catalog) -> None:
+    """After a disk has died, thousands of losses are stated between two reports."""
+    (store,) = alice.reader.datastores()
+
+    def cost_after_adding(files: int) -> int:
+        version, *_ = put_versions(alice, store.feed_id, files, [ALICE])
+        alice.file_counts.of(store.feed_id)
+        holdings.lose(alice.writer, [(store.feed_id, version)])
+        return steps(alice, lambda: alice.file_counts.of(store.feed_id))
+
+    few = cost_after_adding(1)
+    assert cost_after_adding(500) < few + 500
 
 
 def test_many_changes_are_read_in_one_go(alice: Catalog) -> None:

@@ -62,7 +62,8 @@ _ALL_HELD = (
 _IN_PART = (
     f"{_HELD} CROSS JOIN versions v ON v.feed_id = p.feed_id AND v.version_id = p.version_id"
     " LEFT JOIN missing_copies m ON m.domain = p.domain AND m.feed_id = p.feed_id AND m.seq = v.seq"
-    " AND m.version_id = p.version_id WHERE p.feed_id = ?1 AND p.version_id BETWEEN ?3 AND ?4 GROUP BY p.version_id"
+    " AND m.version_id = p.version_id WHERE p.feed_id = ?1"
+    " AND p.version_id >= ?3 AND p.version_id <= ?4 GROUP BY p.version_id"  # for BETWEEN, SQLite 3.54 reads all of them
 )
 # those versions by part and `ReplicaSet` in a tree (?2), with totals. A released version can stay in the history
 # for a while. LIMIT keeps SQLite from counting a version's files three times. Without `tree` the files of all trees are
