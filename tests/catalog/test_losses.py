@@ -321,6 +321,21 @@ def test_copies_and_hard_links_of_a_lost_file_are_named_whatever_the_library_hol
     assert steps(alice, lambda: lost_files(alice.writer)) < few + 300
 
 
+def test_naming_some_lost_files_does_not_read_the_others(
+    federation: TestFederation, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("collective.health.lost_files.LOST_LISTED", 3)
+    alice = federation.catalogs["alice"]
+    store = datastores.create_datastore(alice.writer, b"/media", feed_pb2.MEDIA, 1, {}).feed_id
+
+    def cost_after_losing(files: int) -> int:
+        holdings.lose(alice.writer, [(store, version) for version in put_versions(alice, store, files, [ALICE])])
+        return steps(alice, lambda: lost_files(alice.writer))
+
+    few = cost_after_losing(3)
+    assert cost_after_losing(300) < few + 300
+
+
 def test_a_lost_version_is_marked_and_replaces_no_file(federation: TestFederation) -> None:
     alice = federation.catalogs["alice"]
     store = datastores.create_datastore(alice.writer, b"/media", feed_pb2.MEDIA, 1, {}).feed_id

@@ -363,19 +363,29 @@ def count_lost_by_holder(writer: FeedWriter, away: Set[str]) -> Counter[str]:
     return sum((Counter(dict.fromkeys(holders.split(","), count)) for holders, count in rows), Counter())
 
 
-def count_lost(writer: FeedWriter, examples: int) -> tuple[int, int, list[tuple[bytes, int, bytes]]]:
-    """Of all `versions_lost`: how many another home holds, how many paths have one of the others as their present
-    content, and examples of those as (store, number of the folder, name). Not for event loops."""
-    database, own = writer.database, writer.own_domain
-    ((lost, held),) = database.rows(f"SELECT count(*), total(EXISTS ({_HELD_BY_OTHERS})) {_TO_FETCH}", own, "[]")
+_LOST_VERSIONS = f"SELECT v.feed_id, v.version_id, f.tree, EXISTS ({_HELD_BY_OTHERS}) AS held {_TO_FETCH}"
+_NAMES = (  # of the files whose present content is the version x
+    "inodes i INDEXED BY inodes_by_version CROSS JOIN links n INDEXED BY links_by_inode"
+    " WHERE i.version_id = x.version_id AND i.store = x.tree AND n.store = i.store AND n.inode = i.number"
+)
+
+
+def count_lost(writer: FeedWriter) -> tuple[int, int]:
+    """Of all `versions_lost`: how many another home holds, and how many paths have one of the others as their present
+    content. Not for event loops."""
     query = (
-        "SELECT count(*) OVER (), x.feed_id, n.parent, n.name FROM (SELECT v.feed_id, v.version_id, v.seq, f.tree"
-        f" {_TO_FETCH} AND NOT EXISTS ({_HELD_BY_OTHERS})) x CROSS JOIN inodes i INDEXED BY inodes_by_version"
-        " ON i.version_id = x.version_id AND i.store = x.tree CROSS JOIN links n INDEXED BY links_by_inode"
-        " ON n.store = i.store AND n.inode = i.number ORDER BY x.seq LIMIT ?3"
+        f"SELECT total(held), total(CASE WHEN NOT held THEN (SELECT count(*) FROM {_NAMES}) END)"
+        f" FROM ({_LOST_VERSIONS} LIMIT -1) x"  # LIMIT: `held` is read once
     )
-    rows = database.rows(query, own, "[]", examples) if lost > held else []
-    return int(held), rows[0][0] if rows else 0, [row[1:] for row in rows]
+    ((held, paths),) = writer.database.rows(query, writer.own_domain, "[]")
+    return int(held), int(paths)
+
+
+def lost_places(writer: FeedWriter, limit: int) -> list[tuple[bytes, int, bytes]]:
+    """Up to `limit` of the paths that `count_lost` counts, as (store, number of the folder, name). Not for event
+    loops. They are not sorted: that would read all."""
+    query = f"SELECT x.feed_id, n.parent, n.name FROM ({_LOST_VERSIONS}) x CROSS JOIN {_NAMES} AND NOT x.held LIMIT ?3"
+    return writer.database.rows(query, writer.own_domain, "[]", limit)
 
 
 def members_lacking_copies(writer: FeedWriter) -> dict[str, list[bytes]]:

@@ -14,7 +14,7 @@ SAVE_REMAINS = "to save what is left of a file, copy it from a mount with `dd if
 
 def lost_file_findings(writer: FeedWriter, reasons: Mapping[tuple[bytes, bytes], str]) -> Iterable[Finding]:
     """Files with broken chunks. `reasons`: why one could not be fetched again, by (store, version)."""
-    held, gone, examples = holdings.count_lost(writer, NAMED_AT_MOST)
+    held, gone = holdings.count_lost(writer)
     if held:
         current = {
             reason
@@ -27,7 +27,7 @@ def lost_file_findings(writer: FeedWriter, reasons: Mapping[tuple[bytes, bytes],
         )
     if gone:
         more = ", … (`collective health -v` lists them)" if gone > NAMED_AT_MOST else ""
-        named = ", ".join(_paths_of(writer, examples)) + more
+        named = ", ".join(_lost_paths(writer, NAMED_AT_MOST)) + more
         yield Finding(
             "error",
             f"{format_count(gone, 'file')} cannot be read whole: chunks are broken or lost and no other copy is"
@@ -44,13 +44,13 @@ def lost_file_findings(writer: FeedWriter, reasons: Mapping[tuple[bytes, bytes],
 
 def lost_files(writer: FeedWriter) -> list[str]:
     """The paths of the first `LOST_LISTED` files that cannot be read whole. Not for event loops."""
-    return sorted(_paths_of(writer, holdings.count_lost(writer, LOST_LISTED)[2]))
+    return sorted(_lost_paths(writer, LOST_LISTED))
 
 
-def _paths_of(writer: FeedWriter, places: Iterable[tuple[bytes, int, bytes]]) -> Iterable[str]:
+def _lost_paths(writer: FeedWriter, limit: int) -> Iterable[str]:
     """The DataStore's path stands in where its names cannot be read, or the folder was removed meanwhile."""
     tree, stores = writer.reader.tree.committed(), {store.feed_id: store for store in writer.reader.datastores()}
-    for store_id, parent, name in places:
+    for store_id, parent, name in holdings.lost_places(writer, limit):
         store = stores[store_id]
         folder = tree.own_path(store, parent) if store.readable else None
         yield path_text(store.path if folder is None else folder + b"/" + name)
