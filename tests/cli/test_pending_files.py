@@ -1,5 +1,6 @@
 """What commands say of queued files, and which of them a home gets back without READ."""
 
+import tracemalloc
 from collections.abc import AsyncIterator, Callable, Iterator
 from contextlib import closing, nullcontext
 from pathlib import Path
@@ -161,6 +162,34 @@ async def test_numbering_many_saves_of_one_file_takes_linear_time(
     monkeypatch.setattr(save_pending, "marked", marked := Mock(wraps=save_pending.marked))
     assert len((await save(tmp_path))[0]) == 10
     assert marked.call_count == 9
+
+
+async def test_a_saved_file_is_not_replaced_by_the_partial_file_of_another(
+    world: World, journal: Journal, tmp_path: Path
+) -> None:
+    world.create(100, b"text", inline=b"first")
+    world.create(101, f".text{fetch_file.PARTIAL}".encode(), inline=b"second")
+    assert sorted((await save(tmp_path))[0].values()) == [b"first", b"second"]
+
+
+async def test_saving_takes_little_memory_for_each_file(
+    world: World, journal: Journal, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    for number in range(500):
+        world.create(100 + number, b"photo %d" % number, world.folder, inline=b"x")
+    held = [0]
+
+    async def fetch(*_: object, **__: object) -> None:
+        held[0] = tracemalloc.get_traced_memory()[0]
+
+    monkeypatch.setattr(save_pending, "fetch_file", fetch)
+    tracemalloc.start()
+    try:
+        saved, _ = await save_pending.save_pending(Mock(mounts=tmp_path), tmp_path / "saved", Mock())
+    finally:
+        tracemalloc.stop()
+    assert saved == 500
+    assert held[0] / saved < 2400
 
 
 async def test_no_older_content_stands_in_for_one_that_fails(world: World, journal: Journal, tmp_path: Path) -> None:

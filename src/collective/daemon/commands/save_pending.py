@@ -33,10 +33,17 @@ Save = Callable[[Path, Container[Path]], Awaitable[bool]]
 """Writes one file to a target; its partial file replaces none of the other targets. False: it has left the queue."""
 
 
+class _Existing:
+    """The paths that exist. In a folder that was empty these are the saved files, which so need no memory."""
+
+    def __contains__(self, path: object) -> bool:
+        return os.path.lexists(str(path))
+
+
 async def save_pending(home: Home, folder: Path, clock: Clock) -> tuple[int, Failures]:
     """Write the last content of each unsent or queued file below `folder`, at its path in the library; how many, and
     those that failed. Raises: Conflict (the folder is not empty), Misconfigured, Full, Unreachable."""
-    saved, failures, journals = set[Path](), Failures(), []
+    saved, failures, journals = 0, Failures(), []
     for path, error in unreadable_journals(home.mounts).items():
         failures.add(path, disk_failure(error, "its files are missing, empty or outdated, since it cannot be listed"))
     with ExitStack() as stack:
@@ -46,13 +53,12 @@ async def save_pending(home: Home, folder: Path, clock: Clock) -> tuple[int, Fai
         async with open_read_side(home, clock) as side:
             for save, target in _targets(_files(side, journals), folder, failures):
                 with failures.catching(target):
-                    if await save(target, saved):
-                        saved.add(target)
+                    saved += await save(target, _Existing())
     with writing_to(folder):  # the user may discard the changes next
         for inner, _, _ in os.walk(folder):
             sync_folder(Path(inner))
         sync_folder(folder.parent)
-    return len(saved), failures
+    return saved, failures
 
 
 def _read_journal(path: Path, stack: ExitStack) -> JournalSnapshot:
@@ -137,22 +143,22 @@ def _targets(
         folder.mkdir(0o700, parents=True, exist_ok=True)  # the names may come from private folders
         if any(folder.iterdir()):
             raise Conflict(f"{folder} is not empty", "name a new folder")
-    placed = []
+    placed = []  # paths as strings: a Path takes several times the memory
     for save, names, is_replaced in files:
-        target = folder.joinpath(*map(_local_name, names))
-        with failures.catching(target), writing_to(target.parent):
-            target.parent.mkdir(parents=True, exist_ok=True)
-            placed.append((save, target, is_replaced))
+        path = folder.joinpath(*map(_local_name, names))
+        with failures.catching(path), writing_to(path.parent):
+            path.parent.mkdir(parents=True, exist_ok=True)
+            placed.append((save, str(path), is_replaced))
     numbers = {wanted: 1 for _, wanted, _ in placed}
     given = set()  # an older file must not take the name of one that failed
     for save, wanted, is_replaced in placed:
         target, is_taken = wanted, is_replaced
         while is_taken or target in given or os.path.lexists(target):
             numbers[wanted] += 1
-            target = Path(os.fsdecode(marked(bytes(wanted), b" (%d)" % numbers[wanted])))
+            target = os.fsdecode(marked(os.fsencode(wanted), b" (%d)" % numbers[wanted]))
             is_taken = target in numbers
         given.add(target)
-        yield save, target
+        yield save, Path(target)
 
 
 def _local_name(name: bytes) -> str:
