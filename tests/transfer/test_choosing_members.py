@@ -103,6 +103,30 @@ def test_holes_need_no_room_except_at_an_earlier_release(
     assert choose(store, bytes(16), 10**6, ALICE, 1000) == (ALICE, BOB)
 
 
+def test_holes_need_room_everywhere_beside_a_home_of_an_earlier_release(tmp_path: Path) -> None:
+    """That one would take the sparse file's host for full, and give it no copies of its own files."""
+    federation = federation_with(tmp_path, free_bytes=10**7, bob=10**7)
+    carol = federation.add("carol")
+    key = federation.keys["carol"].wrapping_key.public_key().public_bytes_raw()
+    record = feed_pb2.MemberOperation(id=operation_id(), card=feed_pb2.Card(wrapping_key=key))
+    carol.writer.append_member([record])
+    federation.sync()
+    alice = federation.catalogs["alice"]
+    store = datastores.create_datastore(alice.writer, b"/media", feed_pb2.MEDIA, 2, {})
+    choose = MemberChooser(alice, cast(Any, SimpleNamespace(all=tuple)), ALICE, {BOB, CAROL})
+    assert choose(store, bytes(16), 10**9, ALICE, 10**9 - 1000) == (ALICE,)
+    assert choose(store, bytes(16), 10**9, ALICE, 10**9 - 1000, earlier={BOB: 9}) == (ALICE, BOB), "a copy stays"
+
+
+def test_a_file_whose_holes_outgrow_the_pledge_of_an_earlier_release_leaves_it(tmp_path: Path) -> None:
+    """It would take the changed chunks, and after them no other file."""
+    alice = federation_with(tmp_path, bob=10**7).catalogs["alice"]
+    store = datastores.create_datastore(alice.writer, b"/media", feed_pb2.MEDIA, 2, {})
+    choose = MemberChooser(alice, cast(Any, SimpleNamespace(all=tuple)), ALICE, {BOB})
+    assert choose(store, bytes(16), 10**9, ALICE, 10**9 - 1000, earlier={BOB: 9}) == (ALICE,)
+    assert choose(store, bytes(16), 10**6, ALICE, 10**6 - 1000, earlier={BOB: 9}) == (ALICE, BOB)
+
+
 def test_a_home_that_offers_more_than_its_disk_has_says_what_is_free() -> None:
     """Rounded, so that its member record seldom changes."""
     stated = free_bytes_to_publish(None, 50 * 10**9, 15 * 10**12)

@@ -41,7 +41,7 @@ class MemberChooser:
     needs_certain_space: bool = False
     _known: dict[str, CandidateMember] = field(default_factory=dict)  # at `_known_at`, less what was placed since
     _offered: dict[str, int] = field(default_factory=dict)  # what members may still take, at most
-    _counting_holes: Set[str] = frozenset()  # members of earlier releases: a sparse file takes its whole size there
+    _counting_holes: Set[str] = frozenset()  # other members of earlier releases: they count a sparse file whole
     _known_at: int = -1  # the catalogue's change counter
 
     def __call__(
@@ -57,9 +57,10 @@ class MemberChooser:
         self._refresh()
         own, able = self.own_domain, self.present - failed_members(self.catalog.writer)
         allowed = [self._known[domain] for domain in sorted({own, writer, *store.hosts} & self._known.keys())]
-        if holes_bytes:
-            too_small = {one for one in self._counting_holes if self._offered[one] < encrypted_bytes} - {own, writer}
-            allowed = [one for one in allowed if one.domain not in too_small or one.domain in earlier]
+        if holes_bytes and self._counting_holes:  # they would take any host of the file for full, also themselves
+            outgrown = {one for one in self._counting_holes if self._known[one].pledge_bytes < encrypted_bytes}
+            earlier = {domain: lacking_bytes for domain, lacking_bytes in earlier.items() if domain not in outgrown}
+        elif holes_bytes:
             encrypted_bytes = max(1, encrypted_bytes - holes_bytes)
         wanted = PlacementInput(
             key=version_id,
@@ -89,7 +90,7 @@ class MemberChooser:
             self._offered = {name: offered_by(reader, one) for name, one in members.items()}
             self._counting_holes = {
                 name for name, one in members.items() if one.record and not one.record.HasField("free_bytes")
-            }
+            } - {self.own_domain}
             self._known_at = counter
 
     def _ranked(
