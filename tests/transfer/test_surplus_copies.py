@@ -548,6 +548,22 @@ async def test_files_leave_a_full_home_and_are_fetched_back_when_another_is_lost
     assert [*holdings.versions_lost(world.alice.writer)] == [(world.store, gone)]
 
 
+async def test_a_sparse_file_leaves_a_full_home_by_its_data(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Its holes need no room elsewhere, and free none here."""
+    allow_overflow(world, monkeypatch)
+    chunks = [*[ChunkReference(None, 8 << 20)] * 9, ChunkReference(os.urandom(32), 100)]
+    (image,) = put_versions(world.alice, world.store, 1, [ALICE], chunks=chunks)
+    overflow.note_opened(world.alice.writer, dict.fromkeys(world.versions, 2.0**32))
+
+    def choose(store: Any, version_id: bytes, size_bytes: int, writer: str, holes_bytes: int = 0) -> list[str]:
+        return [ALICE, BOB, CAROL] if size_bytes - holes_bytes < 10_000 else [ALICE]
+
+    leaving = overflowing(world, choose, None, lambda: EVERYBODY)
+    await leaving.tick(0.0)
+    assert image in leaving.leaving
+    assert len(leaving.leaving) == 2
+
+
 async def test_no_file_leaves_unasked_while_a_node_is_away(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
     """As after each start of a home whose first disk is full and whose second one is empty."""
     allow_overflow(world, monkeypatch)
