@@ -199,3 +199,25 @@ def test_a_scan_fetches_little_and_the_next_one_nothing(pair: tuple[Home, Home],
 
 def run(program: str, *words: str | Path) -> None:
     subprocess.run([program, "-v", "error", *words], check=True, capture_output=True, timeout=60)
+
+
+def test_holes_need_no_room_in_the_cache_or_under_a_pin(pair: tuple[Home, Home], place: Path, tmp_path: Path) -> None:
+    """Of a disk image that is larger than every disk, with pages of holes alone."""
+    alice, bob = pair
+    size_bytes, data = 9 << 30, os.urandom(1000)
+    (own := tmp_path / "own").mkdir()
+    alice.ok("mount", own)
+    with (own / "media/image").open("wb") as image:
+        image.truncate(size_bytes)
+        os.pwrite(image.fileno(), data, size_bytes - 20 * MIB)
+    alice.ok("umount", own)
+    wait_for(lambda: str(size_bytes) in bob.run("ls", "-l", "/media/image").out, "bob to see the image")
+    bob.ok("get", "/media/image", tmp_path / "got")
+    mount(bob, place)
+    bob.ok("warm", "/media/image")
+    alice.kill()
+    for path in (place / "media/image", tmp_path / "got"):
+        with path.open("rb") as image:
+            assert os.pread(image.fileno(), 1002, size_bytes - 20 * MIB - 1) == b"\0" + data + b"\0"
+            assert [os.pread(image.fileno(), 2, at) for at in (0, 5 << 30, size_bytes - 2)] == [bytes(2)] * 3
+    assert "will fill it" not in bob.ok("pin", "/media/image").out

@@ -3,6 +3,7 @@
 import asyncio
 import io
 import os
+from pathlib import Path
 from types import SimpleNamespace
 
 import pytest
@@ -28,3 +29,25 @@ def test_no_more_is_asked_for_than_the_line_carries(ahead_bytes: int, mbit: int,
     with io.FileIO(os.devnull, "w") as nowhere, asyncio.Runner(loop_factory=VirtualLoop) as runner:
         runner.run(write_version(source, nowhere.fileno()))
     assert max(running) == runs
+
+
+async def test_known_holes_are_not_read(tmp_path: Path) -> None:
+    """The other chunks land at their places, also behind those of an earlier attempt."""
+    data, read, done = {1: b"a", 2: b"b", 900: b"c"}, list[int](), list[int]()
+
+    async def fill(index: int, first: int, count: int, out: memoryview) -> None:
+        read.append(index)
+        out[:] = data.get(index, b"\0") * len(out)
+
+    source = SimpleNamespace(
+        layout=VersionLayout(1000 * MIB + 1, MIB),
+        ahead_bytes=8 * MIB,
+        fill=fill,
+        is_known_hole=lambda at: at not in data,
+    )
+    with (tmp_path / "image").open("w+b", buffering=0) as file:
+        file.seek(2 * MIB)
+        await write_version(source, file.fileno(), 2 * MIB, done.append, sparse=True)
+        edges = [os.pread(file.fileno(), 2, at * MIB - 1) for at in (2, 3, 900, 901)]
+    assert edges == [b"\0b", b"b\0", b"\0c", b"c"]
+    assert (read, done[-1]) == ([2, 900], 1000 * MIB + 1)

@@ -26,11 +26,12 @@ async def write_version(
     sparse: bool = False,
 ) -> None:
     """Write what follows `start` to where the descriptor stands. `keeps_up`: awaited after each megabyte. `sparse`:
-    megabytes of zeros are skipped, so the file must end where the descriptor stands, and the caller sets its size.
+    holes and megabytes of zeros are skipped, so the file must end where the descriptor stands, and the caller sets its
+    size.
 
     Raises: as `VersionSource.fill`; OSError, of the descriptor alone.
     """
-    pending: list[asyncio.Task[memoryview]] = []
+    pending: list[asyncio.Task[tuple[int, memoryview]]] = []
     spare: list[bytearray] = []
     now = asyncio.get_running_loop().time
     began, done = now(), start
@@ -40,20 +41,23 @@ async def write_version(
     def window_bytes() -> float:
         return max(source.ahead_bytes, AHEAD_SECONDS * (done - start) / max(now() - began, 1e-6))
 
-    async def fetch(run: Run, buffer: bytearray) -> memoryview:
+    async def fetch(run: Run, buffer: bytearray) -> tuple[int, memoryview]:
         view, asked_at = memoryview(buffer)[: run.size_bytes], now()
         while True:
             try:
                 await source.fill(run.chunk_index, run.first_segment, run.segment_count, view)
-                return view
+                return run.offset, view
             except Unreachable:
                 if not await source.wait_for_holder(now() - asked_at):
                     raise
 
     async def write_first() -> None:
         nonlocal done
-        view = await pending[0]
+        offset, view = await pending[0]
         del pending[0]
+        if offset > done:
+            os.lseek(descriptor, offset - done, os.SEEK_CUR)
+            done = offset
         if sparse and ZEROS.startswith(view):
             os.lseek(descriptor, len(view), os.SEEK_CUR)
         else:
@@ -66,12 +70,16 @@ async def write_version(
 
     try:
         for run in runs_of(source.layout, start, size_bytes, RUN_SEGMENTS):
+            if sparse and source.is_known_hole(run.chunk_index):
+                continue
             buffer = spare.pop() if spare else bytearray(buffer_bytes)
             pending.append(asyncio.create_task(fetch(run, buffer)))
             while len(pending) >= RUNS_AT_ONCE or len(pending) * buffer_bytes >= window_bytes():
                 await write_first()
         while pending:
             await write_first()
+        if done < source.layout.size_bytes:  # it ends with a hole
+            advance(source.layout.size_bytes)
     finally:
         await end_all(pending)
 

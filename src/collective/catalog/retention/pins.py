@@ -5,7 +5,7 @@ not placed, so their owner makes no fewer elsewhere.
 """
 
 from collections.abc import Iterator, Mapping, Sequence
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 from collective.catalog.feeds.writer import FeedWriter
 from collective.catalog.models import DataStore, Node
@@ -13,16 +13,19 @@ from collective.catalog.permissions import path_covers
 from collective.catalog.queries.reader import Reader
 from collective.catalog.retention.popular import POPULAR
 from collective.catalog.tree.operations import ROOT_NUMBER
+from collective.core.layout import CHUNK_SIZE_BACKUP_BYTES
+from collective.wire import feed_pb2
 
 _KEY = "pin "  # then the store's number and the inode's, in `meta`
 _EXPLICIT, _INHERITED = 1, 2  # its values: the user named it, or a folder around this DataStore
 # CROSS JOIN keeps SQLite from reading all names for each inode below, and all inodes for each pin.
-_CONTENTS_BELOW = (
+_OF_CONTENTS_BELOW = (
     "WITH RECURSIVE below (number) AS (SELECT ?2 UNION"
     " SELECT l.inode FROM below b CROSS JOIN links l ON l.store = ?1 AND l.parent = b.number)"
-    " SELECT i.version_id, i.size_bytes FROM below b CROSS JOIN inodes i ON i.store = ?1 AND i.number = b.number"
+    " SELECT {} FROM below b CROSS JOIN inodes i ON i.store = ?1 AND i.number = b.number"
     " WHERE i.version_id IS NOT NULL"
 )
+_CONTENTS_BELOW = _OF_CONTENTS_BELOW.format("i.version_id, i.size_bytes")
 
 
 class Pinned(NamedTuple):
@@ -107,8 +110,18 @@ def pinned_versions(writer: FeedWriter, one: Pinned) -> Sequence[tuple[bytes, in
 
 def missing_versions(writer: FeedWriter, one: Pinned) -> Sequence[tuple[bytes, int]]:
     """Those of `pinned_versions` that this home does not hold yet."""
+    return _missing(writer, one, _CONTENTS_BELOW)
+
+
+def missing_hole_bytes(writer: FeedWriter, one: Pinned) -> int:
+    """The part of the plain bytes of `missing_versions` that takes no space."""
+    query = f"{_OF_CONTENTS_BELOW.format('i.content')} AND i.size_bytes > {CHUNK_SIZE_BACKUP_BYTES}"
+    return sum(writer.database.decode(feed_pb2.Content, row[0]).hole_bytes for row in _missing(writer, one, query))
+
+
+def _missing(writer: FeedWriter, one: Pinned, query: str) -> Sequence[Any]:
     return writer.database.spooled_rows(
-        f"{_CONTENTS_BELOW} AND NOT EXISTS (SELECT 1 FROM held h WHERE h.feed_id = ?3 AND h.version_id = i.version_id)"
+        f"{query} AND NOT EXISTS (SELECT 1 FROM held h WHERE h.feed_id = ?3 AND h.version_id = i.version_id)"
         " AND NOT EXISTS (SELECT 1 FROM copies c WHERE c.feed_id = ?3 AND c.version_id = i.version_id"
         " AND c.domain = ?4 AND c.held)",
         one.store.store_number,

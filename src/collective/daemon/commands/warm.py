@@ -51,20 +51,20 @@ async def warm_path(
     ):
         side.fetcher.is_patient, side.fetcher.on_long_wait = True, on_long_wait
         wanted = Spool(home.path, _contents(side, path, owner, result))
-        needed = sum(content.size_bytes for _, content in wanted)
+        needed = sum(max(0, content.size_bytes - content.hole_bytes) for _, content in wanted)
         if needed > (most_bytes := limit_bytes - limit_bytes // KEPT_PART):
             raise Full(
                 f"{format_size(needed)} are to be cached, and `warm` may fill {format_size(most_bytes)} of the cache",
                 "mount with a larger --vfs-cache-max-size, or name fewer files",
             )
-        progress = Progress(needed, advance)
+        progress = Progress(sum(content.size_bytes for _, content in wanted), advance)
         with io.FileIO(os.devnull, "w") as nowhere:
 
             async def fetch(file: tuple[bytes, VersionReference]) -> None:
                 name, content = file
                 with result.failures.catching(os.fsdecode(name)):
                     source = await side.fetcher.open(content)
-                    await write_version(source, nowhere.fileno(), 0, progress.of_file(), cache.has_written)
+                    await write_version(source, nowhere.fileno(), 0, progress.of_file(), cache.has_written, sparse=True)
 
             await fetch_each(((file, file[1].size_bytes) for file in wanted), fetch, side.fetcher.served.total, clock)
         await cache.trim()

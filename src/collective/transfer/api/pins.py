@@ -89,7 +89,8 @@ class PinService:
                 row.missing_files += 1
                 row.missing_bytes += size_bytes
                 row.reason = row.reason or self.kept.reasons.get(version_id, "")
-            if row.missing_bytes > free_bytes and not row.reason:
+            excess_bytes = 0 if row.reason else row.missing_bytes - free_bytes
+            if excess_bytes > 0 and excess_bytes > pins.missing_hole_bytes(self.catalog.writer, one):
                 row.reason = f"this home has only {format_size(int(free_bytes))} free, and the pin will fill it"
         by_store: dict[bytes, control_pb2.PinnedPath] = {}
         for file in popular_files(self.catalog.writer):

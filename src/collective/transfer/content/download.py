@@ -307,6 +307,15 @@ class VersionSource:
         page = await self._pages.get(index, self._fetch_page)
         return page.chunks, page.keys
 
+    def is_known_hole(self, chunk_index: int) -> bool:
+        """Whether a chunk is a hole, by the pages that are here already. Counts as a read of it."""
+        page_index, inside = divmod(chunk_index, CHUNKS_PER_PAGE)
+        if (page := self._pages.known(page_index)) is None or page.chunks[inside].id is not None:
+            return False
+        if self._cached is not None:
+            self._cached.keep_page(page_index)  # it may list nothing but holes
+        return True
+
     async def is_local(self) -> bool:
         """Of a fetcher with a disk cache: whether this home holds the version, or the cache has all of it."""
         return self._cached is None or await self._cached.is_whole(self._load_from_catalog)
