@@ -80,6 +80,8 @@ def check_changed(library: Library, frozen: FrozenContent) -> None:
     expected = bytearray((before + bytes(max(0, len(data) - len(before))))[: len(data)])
     for start, end in frozen.changed():
         expected[start:end] = data[start:end]
+    for start, end in frozen.zeros():
+        expected[start:end] = bytes(end - start)
     assert expected == data
 
 
@@ -286,7 +288,7 @@ def test_what_a_truncation_uncovers_is_changed() -> None:
     library.truncate(file, 8_000)
     frozen = file.freeze(growing=False, provisional=False)
     assert frozen is not None
-    assert frozen.changed() == [(2_000, 8_000)]
+    assert frozen.changed() == frozen.zeros() == [(2_000, 8_000)]
     assert content(library, frozen) == b"x" * 2_000 + bytes(6_000)
 
 

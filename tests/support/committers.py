@@ -126,6 +126,7 @@ class MemoryCommitter:
             trusted[start:end] = whole[start:end]
             last = end
         assert trusted == whole
+        assert all(whole[start:end] == bytes(end - start) for start, end in content.zeros)
 
     async def await_level(self, store_id: bytes, version_id: bytes, level: str, timeout_seconds: float) -> str:
         return "local"

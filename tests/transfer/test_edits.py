@@ -253,3 +253,17 @@ async def test_an_edit_of_a_sparse_file_does_not_work_through_its_holes(end_byte
     assert (made.pages, made.key_pages, made.hole_bytes) == (whole.pages, whole.key_pages, size - 3 * CHUNK)
     listed = [chunk for page in made.pages for chunk in decode_page(page)]
     assert [index for index, chunk in enumerate(listed) if chunk.id] == [at // CHUNK for at in ones]
+
+
+async def test_what_was_cut_off_and_grew_again_is_not_read() -> None:
+    """Its old chunks do not come back; those at its edges and those written since are read."""
+    client, size, cut, written = MemoryNodeClient(), 40 * CHUNK + 5, 2 * CHUNK + 9, 20 * CHUNK
+    before = await upload_content(SparseBytes(size, [7, cut - 1, cut, 9 * CHUNK, size - 1]), plan(), client)
+    source, zeros = SparseBytes(size, [7, cut - 1, written]), [(cut, written), (written + 1, size)]
+    with patch.object(source, "read", wraps=source.read) as read:
+        made = await upload_content(
+            source, plan(), client, changed=[(cut, size)], previous=as_previous(before), zeros=zeros
+        )
+    assert [call.args[0] // CHUNK for call in read.call_args_list] == [2, 20, 40]
+    whole = await upload_content(source, plan(), client)
+    assert (made.pages, made.key_pages, made.hole_bytes) == (whole.pages, whole.key_pages, whole.hole_bytes)

@@ -45,7 +45,7 @@ class PlainContent:
     up to the smaller of both sizes (what lies beyond the end of `previous` is in `changed` or zeros: a hole). Chunks
     that no range touches and whose plain size stays are taken over from `previous` by id and key, provided the node
     has them; what it lacks is read and encrypted again under the same key. Without `previous` (None) whatever is
-    outside of `changed` is zeros.
+    outside of `changed` is zeros. `zeros` are ranges within `changed` that need not be read.
     """
 
     store_id: bytes
@@ -53,6 +53,7 @@ class PlainContent:
     read: ReadPlain
     changed: Sequence[tuple[int, int]]
     previous: VersionReference | None = None
+    zeros: Sequence[tuple[int, int]] = ()
 
 
 @dataclass(frozen=True)

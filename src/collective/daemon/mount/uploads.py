@@ -103,7 +103,9 @@ class Uploader:
                 reference = adopted_version(self._side.reader, content.previous)
                 source = await self._side.fetcher.open(reference, for_bytes=False)
                 previous = BaseVersion(source.layout, source.chunks, source.page_names)
-            send = partial(upload_content, content, plan.plan, changed=content.changed, previous=previous)
+            send = partial(
+                upload_content, content, plan.plan, changed=content.changed, previous=previous, zeros=content.zeros
+            )
             uploaded = await upload_whole(plan.client, send)
         except Exception:  # one that is cancelled, since its file was removed, says nothing of the plan
             if self._plans.get(content.store_id) is plan:

@@ -74,6 +74,12 @@ class FrozenContent(NamedTuple):
             ranges.append((self.base_limit, min(self.previous.size_bytes, self.size_bytes)))
         return merge_ranges(ranges)
 
+    def zeros(self) -> list[tuple[int, int]]:
+        """The parts of `changed` that were cut off `previous` and not written since."""
+        end = min(self.previous.size_bytes, self.size_bytes) if self.previous is not None else 0
+        pieces = self.plan(self.base_limit, end - self.base_limit) if end > self.base_limit else ()
+        return [(piece.start, piece.end) for piece in pieces if piece.seq == ZEROS]
+
     def without_chunk_at(self, offset: int) -> FrozenContent:
         """The content without what was written into one chunk. The file's last chunk is left out, or as in the base."""
         start = offset - offset % MAX_CHUNK_SIZE_BYTES

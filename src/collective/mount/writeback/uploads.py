@@ -213,7 +213,14 @@ class Uploads:
             self._progress[plain] = frozen.ino, self._clock.monotonic()
             try:
                 encrypted = await self._committer.upload(
-                    PlainContent(frozen.store_id, frozen.size_bytes, read_plain, frozen.changed(), frozen.previous)
+                    PlainContent(
+                        frozen.store_id,
+                        frozen.size_bytes,
+                        read_plain,
+                        frozen.changed(),
+                        frozen.previous,
+                        frozen.zeros(),
+                    )
                 )
             finally:
                 del self._progress[plain]

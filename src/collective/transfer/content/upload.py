@@ -222,16 +222,18 @@ async def upload_content(
     *,
     changed: Sequence[tuple[int, int]] | None = None,
     previous: BaseVersion | None = None,
+    zeros: Sequence[tuple[int, int]] = (),
     advance: Advance = lambda done: None,
 ) -> UploadResult:
     """Send a content under a fresh version id; returns when all of its chunks are durable.
 
     `changed`: byte ranges [start, end), sorted, outside of which the bytes are those of `previous`, or zeros where
-    there is none or it has ended; None: any byte may be anything. Raises: Full, Unreachable, Corrupt (`previous` is
-    not what was read), and what `source` and `previous` raise.
+    there is none or it has ended; None: any byte may be anything. `zeros`: ranges within `changed` whose whole chunks
+    become holes unread. Raises: Full, Unreachable, Corrupt (`previous` is not what was read), and what `source` and
+    `previous` raise.
     """
     work = _Upload(source, plan, client, advance)
-    await work.take_over([(0, source.size_bytes)] if changed is None else changed, previous)
+    await work.take_over([(0, source.size_bytes)] if changed is None else changed, previous, zeros)
     return await work.run()
 
 
@@ -250,7 +252,9 @@ class _Upload:
         self._encrypting = asyncio.Lock()  # … and two cores are kept for the wire
         self._done_bytes = self._sent_bytes = 0
 
-    async def take_over(self, changed: Sequence[tuple[int, int]], previous: BaseVersion | None) -> None:
+    async def take_over(
+        self, changed: Sequence[tuple[int, int]], previous: BaseVersion | None, zeros: Sequence[tuple[int, int]]
+    ) -> None:
         """Reuse the unchanged chunks of `previous`, and queue the changed ones for reading."""
         step, end = self._shape.chunk_size_bytes, self._shape.size_bytes
         touched = {index for start, stop in changed for index in range(start // step, -(-min(stop, end) // step))}
@@ -261,6 +265,7 @@ class _Upload:
                 alike = 0
             touched.update(range(alike, common.chunk_count))
             await self._reuse(previous, alike, touched)
+        touched.difference_update(*(range(-(-start // step), stop // step) for start, stop in zeros))
         self._waiting.extend(sorted(touched))
         if self._chunks:
             await self._want_missing()
