@@ -31,6 +31,20 @@ def test_zeros_in_holes_need_no_space(federation: Federation, tmp_path: Path) ->
     assert found == [b"da\0\0", bytes(4), b"\0\0ta"]
 
 
+def test_data_after_a_hole_may_begin_with_zeros(federation: Federation, tmp_path: Path) -> None:
+    """As `tar` extracts a sparse file: it seeks over a hole, and writes 512 bytes at a time."""
+    alice = federation.found("alice", storage="100MB")
+    alice.start()
+    alice.ok("datastore", "create", "/media", "--replicas", "1")
+    (tmp_path / "library").mkdir()
+    alice.ok("mount", tmp_path / "library")
+    with (tmp_path / "library/media/image").open("w+b", buffering=0) as file:
+        file.seek(400 * MIB)
+        for block in (bytes(512), bytes(512), b"data"):
+            file.write(block)
+        assert os.pread(file.fileno(), 9, 400 * MIB + 1023) == b"\0data"
+
+
 def test_a_locked_file_loses_what_another_mount_wrote_into_the_punched_hole(
     federation: Federation, tmp_path: Path
 ) -> None:

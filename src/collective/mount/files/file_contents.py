@@ -113,7 +113,8 @@ class FileContents:
             file = self._begin(node)
             file.zeros_bytes += len(data)
             end = file.size_bytes + len(data) if is_append else end
-            file.appended_zeros_bytes += max(0, end - file.size_bytes)
+            is_after_gap = end - len(data) - BLOCK_BYTES >= file.size_bytes
+            file.appended_zeros_bytes += len(data) if is_after_gap else max(0, end - file.size_bytes)
             self._extend(file, end)
         else:
             if self._dirty.get(node.ino) is None and not self._journal.fits(len(data)):

@@ -131,7 +131,7 @@ class DirtyFile:
     unsent_since: float = math.inf  # … from this monotonic time on …
     reached_back_bytes: int = 0  # … and how far before the end one of those writes began
     zeros_bytes: int = 0  # zeros written into holes, which store nothing; reset by `SendTiming.began`
-    appended_zeros_bytes: int = 0  # by how much such writes have made it longer
+    appended_zeros_bytes: int = 0  # by how much such writes have made it longer, without gaps of a block or more
     may_be_complete: bool = False  # synced, closed, renamed or truncated since its last whole flush began
     may_complete_early: bool = True  # its final content may go before changes that were queued while it was open
 
