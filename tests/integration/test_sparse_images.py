@@ -67,3 +67,18 @@ def test_a_locked_file_loses_what_another_mount_wrote_into_the_punched_hole(
         subprocess.run(["fallocate", "--punch-hole", "--length", str(20 * MIB), here], check=True)
     alice.ok("get", "/media/image", tmp_path / "back")
     assert (tmp_path / "back").read_bytes().count(b"data") == 1
+
+
+def test_an_image_for_a_friend_does_not_use_up_a_new_homes_pledge(federation: Federation, tmp_path: Path) -> None:
+    """Before that home has counted what it hosts for the first time."""
+    alice, bob = federation.found("alice"), federation.join("bob", storage="30MB")
+    alice.start()
+    bob.start()
+    federation.connected()
+    alice.ok("datastore", "create", "/media", "--replicas", "2")
+    alice.ok("datastore", "grant", "/media", "read,write", "bob@media.collective")
+    (tmp_path / "image").write_bytes(os.urandom(100_000))
+    os.truncate(tmp_path / "image", 100 * MIB)
+    wait_for(lambda: not bob.run("put", tmp_path / "image", "/media/image").code, "bob's right to write")
+    federation.connected()
+    assert bob.status()["pledges"]["given_bytes"] < 30_000_000

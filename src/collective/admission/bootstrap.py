@@ -10,6 +10,7 @@ from cryptography.hazmat.primitives.serialization import Encoding
 from collective.admission.member_keys import HomeKeys, furnish, open_home_keys
 from collective.catalog import Catalog, Member, member_feed_id
 from collective.catalog.datastores import create_datastore
+from collective.catalog.hosted import note_arrived
 from collective.core.errors import Conflict, Misconfigured
 from collective.identity import MemberAuthority, RootAuthority, save_private_key
 from collective.wire import feed_pb2
@@ -42,6 +43,7 @@ def begin_member_feed(catalog: Catalog, endpoints: Iterable[feed_pb2.Endpoint]) 
         feed_pb2.SigningKey(certificate=keys.signing_certificate.public_bytes(Encoding.DER)),
         feed_pb2.Card(wrapping_key=keys.wrapping_key.public_key().public_bytes_raw(), endpoints=endpoints),
     )
+    note_arrived(catalog.writer, 0)  # begins the count: without one, a sparse file would use up the pledge
 
 
 def found_federation(
