@@ -789,3 +789,17 @@ def test_emptying_and_restoring_a_folder_read_no_list_with_a_row_for_each_file(
     bring_back(alice, b"/photos/many")
     assert max(lengths) < 20 < len(below)
     assert len(alice.reader.tree.list(alice.reader.tree.resolve(b"/photos/many").ino)) == 20
+
+
+def test_choosing_a_file_to_empty_costs_the_same_whatever_else_is_in_the_trash(alice: Catalog) -> None:
+    def cost_after_removing(names: range) -> int:
+        for name in names:
+            put(alice, b"/photos/%d" % name, b"x")
+            remove(alice, b"/photos/%d" % name)
+        store = alice.reader.datastores()[0]
+        below, last_seq = release.inodes_below(alice.writer, store, b"0"), alice.reader.head(store.feed_id).seq
+        assert len(below) == 1
+        return steps(alice, lambda: release.with_history(alice.writer, store, below, last_seq, removed_only=True))
+
+    few = cost_after_removing(range(1))
+    assert cost_after_removing(range(1, 40)) < few + 40

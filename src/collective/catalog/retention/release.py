@@ -209,7 +209,8 @@ def with_history(
     among = "?2 = 'null'" if inodes is None else "inode IN (SELECT value FROM json_each(?2))"
     rows = writer.database.spooled_rows(
         f"SELECT DISTINCT inode FROM history h WHERE store = ?1 AND {among}"
-        f" AND replaced_change < ?3 AND (NOT ?4 OR {_IN_TRASH} AND {_REMOVED_BY} < ?3) ORDER BY inode",
+        " AND +replaced_change < ?3"  # the plus: SQLite 3.54 would search by that, and read the whole history
+        f" AND (NOT ?4 OR {_IN_TRASH} AND {_REMOVED_BY} < ?3) ORDER BY inode",
         store.store_number,
         json.dumps(inodes),
         (last_seq + 1) * CHANGES_PER_SEQ,
