@@ -5,7 +5,7 @@ import errno
 import os
 import threading
 from collections.abc import Callable
-from contextlib import nullcontext
+from contextlib import nullcontext, suppress
 from pathlib import Path
 from unittest.mock import Mock
 
@@ -159,15 +159,28 @@ def test_open_descriptors_are_bounded_and_one_in_use_stays_open(tmp_path: Path) 
     assert len(os.listdir("/proc/self/fd")) == before
 
 
-def test_a_deleted_file_is_not_read_for_ever(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_moved_file_is_not_read_for_ever(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """A small home has all its files open: else it would show copies that are gone, and their space stay taken."""
     (tmp_path / "chunk").write_bytes(b"1")
     files = Descriptors(3)
     for seconds, expectation in ((600.0, nullcontext()), (0.0, pytest.raises(FileNotFoundError))):
         monkeypatch.setattr(chunk_file, "OPEN_SECONDS", seconds)
         with expectation, files.reading(b"0", 1, tmp_path / "chunk"):
-            (tmp_path / "chunk").unlink(missing_ok=True)
+            (tmp_path / "chunk").rename(tmp_path / "moved")
     assert len(files) == 0
+
+
+def test_a_deleted_file_is_not_read_through_its_descriptor(tmp_path: Path) -> None:
+    """Another home would take that for a copy, and delete its own."""
+    files, path = Descriptors(3), tmp_path / "chunk"
+    before = len(os.listdir("/proc/self/fd"))
+    for reopen in (files.reading, files.open_at_once):
+        path.write_bytes(b"1")
+        files.reading(b"0", 1, str(path)).close()
+        path.unlink()
+        with suppress(FileNotFoundError):
+            assert reopen(b"0", 1, str(path)) is None
+        assert len(os.listdir("/proc/self/fd")) == before
 
 
 def test_a_slow_disk_is_left_to_threads_for_a_while() -> None:

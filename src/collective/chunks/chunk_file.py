@@ -173,6 +173,13 @@ class OpenFile:
     def __exit__(self, *_: object) -> None:
         self.close()
 
+    def is_deleted(self) -> bool:
+        """Whether another program has removed the file, or the disk cannot tell. Blocks on a network file system."""
+        try:
+            return not os.fstat(self.descriptor).st_nlink
+        except OSError:
+            return True
+
     def share(self) -> Self:
         with self._counting:
             self._users += 1
@@ -325,10 +332,9 @@ class Descriptors:
 
     def reading(self, id_: bytes, size_bytes: int, path: str) -> OpenFile:
         """The open file of a chunk, which the caller closes. Raises: OSError."""
-        with self._lock:
-            if file := self._share(id_):
-                return file
-            forgotten = self._forgotten
+        if file := self._existing(id_):
+            return file
+        forgotten = self._forgotten
         file = OpenFile(path, size_bytes)  # without the lock, which an event loop takes too
         with self._lock:
             if id_ not in self._files and forgotten == self._forgotten:
@@ -338,8 +344,10 @@ class Descriptors:
 
     def open_at_once(self, id_: bytes, size_bytes: int, path: str) -> OpenFile | None:
         """As `reading`; None if the disk is needed to open it."""
+        if file := self._existing(id_):
+            return file
         with self._lock:
-            if file := self._share(id_):
+            if file := self._share(id_):  # a thread has just opened it
                 return file
             descriptor = open_cached(path)
             return None if descriptor is None else self._keep(id_, OpenFile(path, size_bytes, descriptor))
@@ -355,8 +363,19 @@ class Descriptors:
             for id_ in list(self._files):
                 self._drop(id_)
 
+    def _existing(self, id_: bytes) -> OpenFile | None:
+        """An open file that still has its name. A deleted one would pass a check for which other homes give up their
+        copies."""
+        with self._lock:
+            file = self._share(id_)
+        if file is None or not file.is_deleted():
+            return file
+        file.close()
+        self.forget(id_)
+        return None
+
     def _share(self, id_: bytes) -> OpenFile | None:
-        """A file that is open. After a while it is looked up again: a descriptor reads what was deleted long ago."""
+        """A file that is open. After a while it is looked up again: it may have been moved away, with its folder."""
         file = self._files.get(id_)
         if file is None or time.monotonic() - file.opened_at > OPEN_SECONDS:
             self._drop(id_)
