@@ -18,11 +18,10 @@ from collective.catalog.proofs import place_anew
 from collective.catalog.retention import overflow
 from collective.catalog.retention.surplus_copies import Version, holds
 from collective.catalog.retention.unneeded_chunks import leaving
-from collective.core.layout import VersionLayout, encrypted_holes_bytes
 from collective.transfer.nodes.absent_nodes import absent_nodes
 from collective.transfer.nodes.directory import NodeDirectory
 from collective.transfer.nodes.free_space import space_on_nodes
-from collective.transfer.replicas.placement import full_members
+from collective.transfer.replicas.placement import full_members, sizes_to_place
 from collective.wire import feed_pb2
 
 FREE_PART = 10  # a tenth of the nodes' capacity is kept free
@@ -124,7 +123,8 @@ class Overflow:
             going: dict[bytes, list[tuple[bytes, int]]] = {}
             while left and lacking_bytes > 0 and sum(map(len, going.values())) < places:
                 _, version_id, size_bytes, store = left.popleft()
-                encrypted, holes = self._sizes(self.catalog.reader.layout(store.feed_id, version_id))
+                layout = self.catalog.reader.layout(store.feed_id, version_id)
+                encrypted, holes = sizes_to_place(self.catalog.reader, layout)
                 size_bytes = min(size_bytes, encrypted - holes)
                 going.setdefault(store.feed_id, []).append((version_id, size_bytes))
                 lacking_bytes -= size_bytes
@@ -147,7 +147,8 @@ class Overflow:
         for version_id, size_bytes in versions:
             standing = self.catalog.reader.placed_members(store_id, version_id)
             layout = self.catalog.reader.layout(store_id, version_id)
-            author, (encrypted, holes) = next(iter(layout.members), self.catalog.own_domain), self._sizes(layout)
+            author = next(iter(layout.members), self.catalog.own_domain)
+            encrypted, holes = sizes_to_place(self.catalog.reader, layout)
             chosen = self.choose(replace(store, replicas=store.replicas + 1), version_id, encrypted, author, holes)
             others = self._able_to_hold((store_id, version_id), dict.fromkeys([*standing, *chosen]), full)
             if len(others) < store.replicas:
@@ -159,11 +160,6 @@ class Overflow:
                 placements.append(feed_pb2.Placement(version_id=version_id, members=members))
         if placements:
             place_anew(self.catalog.writer, store_id, placements)
-
-    def _sizes(self, layout: feed_pb2.Layout) -> tuple[int, int]:
-        """A version's encrypted bytes, and the part of them that its holes spare."""
-        shape = VersionLayout(layout.size_bytes, layout.chunk_size_bytes)
-        return shape.encrypted_bytes, encrypted_holes_bytes(self.catalog.reader.pages_of(layout))
 
     def _others(self, members: Iterable[str]) -> list[str]:
         return [one for one in members if one != self.catalog.own_domain]

@@ -9,8 +9,10 @@ from collective.catalog.hosted import free_for_others, offered_by
 from collective.catalog.proofs import failed_members
 from collective.catalog.queries.reader import Reader
 from collective.chunks import CandidateMember, PlacementInput, place_members, rank_hosts
+from collective.core.layout import VersionLayout, encrypted_holes_bytes
 from collective.transfer.nodes.absent_nodes import lacks_storage
 from collective.transfer.nodes.directory import NodeDirectory
+from collective.wire import feed_pb2
 
 HOSTS_AT_MOST = 9  # that follow a store feed without its key: among ten homes copies go wherever there is room
 
@@ -114,6 +116,12 @@ class MemberChooser:
     def _optimistic(self, member: CandidateMember) -> CandidateMember:
         """With the free space that it offers, if that is more: the estimate counts shared chunks repeatedly."""
         return replace(member, free_bytes=max(member.free_bytes, self._offered[member.domain]))
+
+
+def sizes_to_place(reader: Reader, layout: feed_pb2.Layout) -> tuple[int, int]:
+    """A stored version's `encrypted_bytes` and `holes_bytes`, as `ChooseMembers` takes them."""
+    shape = VersionLayout(layout.size_bytes, layout.chunk_size_bytes)
+    return shape.encrypted_bytes, encrypted_holes_bytes(reader.pages_of(layout))
 
 
 def full_members(reader: Reader) -> frozenset[str]:

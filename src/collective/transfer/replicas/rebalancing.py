@@ -14,8 +14,7 @@ from collective.catalog.queries.copy_totals import CopyTotals, copy_totals
 from collective.catalog.retention.surplus_copies import Version, members_to_keep
 from collective.catalog.state.stores import SNAPSHOT_COPIES
 from collective.core.backoff import Backoff
-from collective.core.layout import VersionLayout, encrypted_holes_bytes
-from collective.transfer.replicas.placement import full_members
+from collective.transfer.replicas.placement import full_members, sizes_to_place
 from collective.wire import feed_pb2
 
 PLACED_AT_ONCE = 256  # in one entry and one turn of the writer thread
@@ -191,10 +190,8 @@ class Rebalancer:
         own, wanted = self.catalog.own_domain, replicas + len(current.away)
         has_left_home = own not in current.members
         with_spares = replace(store, replicas=wanted + len(current.replaced | self._stalled) + has_left_home)
-        layout = current.layout
-        encrypted = VersionLayout(layout.size_bytes, layout.chunk_size_bytes).encrypted_bytes
-        holes = encrypted_holes_bytes(self.catalog.reader.pages_of(layout))
-        chosen = self.choose(with_spares, layout.version_id, encrypted, current.source, holes)
+        encrypted, holes = sizes_to_place(self.catalog.reader, current.layout)
+        chosen = self.choose(with_spares, current.layout.version_id, encrypted, current.source, holes)
         able = [one for one in chosen if one not in gone and one not in current.replaced]
         if has_left_home:
             able.sort(key=lambda one: one == own)  # it moves from one of the others to the next
