@@ -159,28 +159,39 @@ def test_open_descriptors_are_bounded_and_one_in_use_stays_open(tmp_path: Path) 
     assert len(os.listdir("/proc/self/fd")) == before
 
 
-def test_a_moved_file_is_not_read_for_ever(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """A small home has all its files open: else it would show copies that are gone, and their space stay taken."""
-    (tmp_path / "chunk").write_bytes(b"1")
-    files = Descriptors(3)
-    for seconds, expectation in ((600.0, nullcontext()), (0.0, pytest.raises(FileNotFoundError))):
-        monkeypatch.setattr(chunk_file, "OPEN_SECONDS", seconds)
-        with expectation, files.reading(b"0", 1, tmp_path / "chunk"):
-            (tmp_path / "chunk").rename(tmp_path / "moved")
-    assert len(files) == 0
-
-
-def test_a_deleted_file_is_not_read_through_its_descriptor(tmp_path: Path) -> None:
+@pytest.mark.parametrize(
+    "take_away",
+    [
+        Path.unlink,
+        lambda path: path.rename(path.with_name("moved")),
+        lambda path: path.parent.rename(f"{path.parent}~"),
+    ],
+    ids=["deleted", "moved", "moved with its folder"],
+)
+@pytest.mark.parametrize("reopen", [Descriptors.reading, Descriptors.open_at_once])
+def test_a_file_that_is_gone_is_not_read_through_its_descriptor(tmp_path: Path, take_away, reopen) -> None:
     """Another home would take that for a copy, and delete its own."""
-    files, path = Descriptors(3), tmp_path / "chunk"
+    files, path = Descriptors(3), tmp_path / "folder/chunk"
     before = len(os.listdir("/proc/self/fd"))
-    for reopen in (files.reading, files.open_at_once):
-        path.write_bytes(b"1")
-        files.reading(b"0", 1, str(path)).close()
-        path.unlink()
-        with suppress(FileNotFoundError):
-            assert reopen(b"0", 1, str(path)) is None
-        assert len(os.listdir("/proc/self/fd")) == before
+    path.parent.mkdir()
+    path.write_bytes(b"1")
+    with files.reading(b"0", 1, str(path)) as first, reopen(files, b"0", 1, str(path)) as second:
+        assert first is second
+    take_away(path)
+    with suppress(FileNotFoundError):
+        assert reopen(files, b"0", 1, str(path)) is None
+    assert len(os.listdir("/proc/self/fd")) == before
+
+
+def test_a_replaced_file_is_read_anew(tmp_path: Path) -> None:
+    """As rsync --backup replaces one."""
+    files, path = Descriptors(3), tmp_path / "chunk"
+    for content in (b"1", b"2"):
+        path.write_bytes(content)
+        with files.reading(b"0", 1, str(path)) as file:
+            assert os.pread(file.descriptor, 1, 0) == content
+        path.rename(tmp_path / content.decode())
+    files.close()
 
 
 def test_a_slow_disk_is_left_to_threads_for_a_while() -> None:

@@ -137,7 +137,6 @@ def _write_direct(descriptor: int, encrypted: memoryview) -> int:
         fcntl.fcntl(descriptor, fcntl.F_SETFL, 0)
 
 
-OPEN_SECONDS = 600.0  # a descriptor is used for so long
 DIRECT_BYTES = MIB  # runs so long are read and written past the page cache
 BLOCK_BYTES = 4 * KIB  # what direct reads are aligned to: the largest block of a disk
 
@@ -162,7 +161,7 @@ class OpenFile:
         self._is_cached = True  # until a long read shows otherwise
         self.descriptor = os.open(path, os.O_RDONLY | os.O_CLOEXEC) if descriptor is None else descriptor
         _keep_access_time(self.descriptor)
-        self.opened_at = time.monotonic()
+        self._opened: os.stat_result | None = None  # read when the file is used again, which most never are
         self.hashes = b""  # the verified list, once it was asked for
         self.dropped = False  # by the cache of descriptors
         self._users = 1
@@ -173,12 +172,14 @@ class OpenFile:
     def __exit__(self, *_: object) -> None:
         self.close()
 
-    def is_deleted(self) -> bool:
-        """Whether another program has removed the file, or the disk cannot tell. Blocks on a network file system."""
+    def is_in_place(self) -> bool:
+        """Whether its path still leads to this file: another program may have deleted, moved or replaced it. Blocks on
+        a network file system; on a local one the kernel keeps the names of an open file in memory."""
         try:
-            return not os.fstat(self.descriptor).st_nlink
+            self._opened = self._opened or os.fstat(self.descriptor)
+            return os.path.samestat(os.stat(self._path), self._opened)
         except OSError:
-            return True
+            return False
 
     def share(self) -> Self:
         with self._counting:
@@ -364,21 +365,18 @@ class Descriptors:
                 self._drop(id_)
 
     def _existing(self, id_: bytes) -> OpenFile | None:
-        """An open file that still has its name. A deleted one would pass a check for which other homes give up their
+        """An open file that is still in its place. Another would pass a check for which other homes give up their
         copies."""
         with self._lock:
             file = self._share(id_)
-        if file is None or not file.is_deleted():
+        if file is None or file.is_in_place():
             return file
         file.close()
         self.forget(id_)
         return None
 
     def _share(self, id_: bytes) -> OpenFile | None:
-        """A file that is open. After a while it is looked up again: it may have been moved away, with its folder."""
-        file = self._files.get(id_)
-        if file is None or time.monotonic() - file.opened_at > OPEN_SECONDS:
-            self._drop(id_)
+        if (file := self._files.get(id_)) is None:
             return None
         self._files.move_to_end(id_)
         return file.share()
