@@ -14,7 +14,7 @@ from typing import Any
 import ifaddr
 import pytest
 from support.writing import Events
-from zeroconf import DNSAddress, DNSOutgoing, DNSPointer, DNSService, DNSText  # type: ignore[attr-defined]
+from zeroconf import DNSAddress, DNSOutgoing, DNSPointer, DNSService, DNSText, RecordUpdate
 from zeroconf.asyncio import AsyncServiceInfo
 
 from collective.core.observe import SILENT
@@ -23,6 +23,7 @@ from collective.daemon.mdns import (
     MAX_PLACES,
     SERVICE,
     LocalDiscovery,
+    _Answers,
     _home,
     is_wanted,
     own_interfaces,
@@ -209,6 +210,17 @@ async def test_found_through_a_reflector(multicast: None) -> None:
     packets = [lie(instance, 18101), *later.packets()]
     async with running("alice", 18001) as alice, meanwhile(repeating(packets, 0.02)):
         assert await alice.ask("bob") == ["127.0.0.7:18101"]
+
+
+@pytest.mark.parametrize("order", [list, reversed])
+def test_port_and_address_may_arrive_in_either_order(order) -> None:
+    """zeroconf drops repeated packets for 0.8 s, each by itself, so the port of an answer may be the later one."""
+    name, host = f"bob.{SERVICE}", "bob.local."
+    port = DNSService(name, SRV, IN, 120, 0, 0, 18101, host)
+    answers = _Answers(name, host)
+    for record in order([port, DNSAddress(host, A, IN, 120, socket.inet_aton("127.0.0.7"))]):
+        answers.async_update_records(None, 0.0, [RecordUpdate(record)])
+    assert [(str(address), port) for address, port in answers.places] == [("127.0.0.7", 18101)]
 
 
 @pytest.mark.long

@@ -188,15 +188,20 @@ class _Answers(RecordUpdateListener):
     def __init__(self, name: str, host: str) -> None:
         self._name, self._host = name.lower(), host.lower()
         self._ports: list[int] = []  # of the last packet that had some
+        self._early: list[DNSAddress] = []  # of the last packet that had some, while no port is known
         self.places: list[tuple[Address, int]] = []
 
     def async_update_records(self, zc: Zeroconf, now: float, records: list[RecordUpdate]) -> None:
-        """One packet: one home's ports and addresses. Avahi's reflector passes the addresses on in a later one."""
+        """One packet: one home's ports and addresses. Avahi's reflector passes them on in separate packets."""
         said = [update.new for update in records]
         ports = [record.port for record in said if isinstance(record, DNSService) and record.key == self._name]
         self._ports = ports = ports or self._ports
         hosts = [record for record in said if isinstance(record, DNSAddress) and record.key == self._host]
-        for record in hosts[:MAX_ADDRESSES] if ports else ():
+        if not ports:
+            self._early = hosts or self._early
+            return
+        hosts, self._early = hosts + self._early, []
+        for record in hosts[:MAX_ADDRESSES]:
             place = ipaddress.ip_address(record.address), ports[0]
             if place not in self.places:
                 if len(self.places) >= MAX_ANSWERS:  # at random, so that a flood cannot always hide the true one
