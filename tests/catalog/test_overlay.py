@@ -216,9 +216,20 @@ def test_deferring_queued_changes_alters_no_answer(seed: int) -> None:
                     asked = rng.choice(["get", "list", "xattrs", "place_of", "lookup"])
                     arguments = (ino, rng.choice(NAMES)) if asked == "lookup" else (ino,)
                     expected = answer(eager, asked, *arguments)
-                    with patch.object(joined_tree, "ROWS_PER_LOOK", 1):
+                    most_loaded = rng.choice([-1000, 1000])  # unload at each step, or not at all
+                    with patch.multiple(joined_tree, ROWS_PER_LOOK=1, MAX_ROWS_LOADED=most_loaded):
                         assert answer(lazy, asked, *arguments) == expected
         assert shown(lazy, store) == shown(eager, store)
+
+
+def test_an_impossible_promised_link_removes_nothing(tmp_path: Path) -> None:
+    with closing(TestFederation(tmp_path)) as federation:
+        alice = federation.add("alice")
+        store = datastores.create_datastore(alice.writer, b"/media", 0, 0, {})
+        overlay, place = Overlay(alice.reader.tree), {"parent": 1, "name": b"file"}
+        overlay.apply(1, store, feed_pb2.TreeOperation(create={**place, "inode": 100, "mode": 0o100644}), 1)
+        assert overlay.apply_promised(2, store, feed_pb2.TreeOperation(link={**place, "inode": 101}), 2)
+        assert overlay.lookup(located(store, 1), b"file").number == 100
 
 
 def test_a_listing_passes_many_removed_names_with_few_queries(tmp_path: Path) -> None:

@@ -103,6 +103,9 @@ class Overlay:
             return reason
         removal = feed_pb2.TreeOperation(id=operation.id, time_nanoseconds=operation.time_nanoseconds)
         removal.unlink.parent, removal.unlink.name = change.parent, change.name
+        trial = Overlay(self)  # `settle` does not undo the removal in overrides that other operations share
+        if reason := trial.apply(seq, store, removal, time_ns) or trial.apply(seq, store, operation, time_ns):
+            return reason
         if reason := self.apply(seq, store, removal, time_ns) or self.apply(seq, store, operation, time_ns):
             self.settle((seq,))
         return reason
