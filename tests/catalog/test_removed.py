@@ -11,10 +11,11 @@ from collective.catalog import Catalog, datastores, rights
 from collective.catalog.commit import outbox
 from collective.catalog.commit.batch import commit_operations
 from collective.catalog.commit.inode_numbers import add_numbers
+from collective.catalog.database import packed_map
 from collective.catalog.deleted_datastores import bring_datastore_back, delete_datastore
 from collective.catalog.models import Inline, folder_entries
 from collective.catalog.queries.past_tree import PastTree
-from collective.catalog.requests import packed_map, removed, second_names, versions
+from collective.catalog.requests import removed, second_names, versions
 from collective.catalog.requests.planner import PAGE_NAMES, Planner
 from collective.catalog.requests.removed import list_removed
 from collective.catalog.requests.second_names import ENTRIES_BEFORE

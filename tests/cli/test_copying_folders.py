@@ -24,8 +24,8 @@ from support.memory import folder_in_memory, held_bytes
 from support.power import synced_inodes
 
 from collective.catalog import Reader
+from collective.catalog.database import packed_map
 from collective.catalog.queries.joined_tree import JoinedTree
-from collective.catalog.requests import packed_map
 from collective.cli import trash
 from collective.cli.files import _print_put
 from collective.cli.main import collective

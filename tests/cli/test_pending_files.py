@@ -16,8 +16,10 @@ from support.writing import REFUSAL
 from collective.catalog import DataStore, Reader, datastores, holdings
 from collective.catalog.commit import outbox
 from collective.catalog.commit.queued_files import QueuedLinks
+from collective.catalog.database import packed_map
 from collective.catalog.rights import revoke
 from collective.cli import enroll, members, status, versions
+from collective.core import spool
 from collective.core.address import FederatedAddress
 from collective.core.errors import NotFound, Refused
 from collective.core.observe import SILENT
@@ -62,7 +64,8 @@ class World:
 
 
 @pytest.fixture
-def world(tmp_path: Path) -> Iterator[World]:
+def world(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[World]:
+    monkeypatch.setattr(packed_map, "PLAIN_ITEMS", 1)
     with closing(TestFederation(tmp_path)) as federation:
         yield World(federation)
 
@@ -177,19 +180,21 @@ async def test_saving_takes_little_memory_for_each_file(
 ) -> None:
     for number in range(500):
         world.create(100 + number, b"photo %d" % number, world.folder, inline=b"x")
+    monkeypatch.setattr(spool, "PAGE_ITEMS", 16)
     held = [0]
 
     async def fetch(*_: object, **__: object) -> None:
+        world.bob.database.memo().clear()
         held[0] = tracemalloc.get_traced_memory()[0]
 
     monkeypatch.setattr(save_pending, "fetch_file", fetch)
     tracemalloc.start()
     try:
-        saved, _ = await save_pending.save_pending(Mock(mounts=tmp_path), tmp_path / "saved", Mock())
+        saved, _ = await save_pending.save_pending(Mock(mounts=tmp_path, path=tmp_path), tmp_path / "saved", Mock())
     finally:
         tracemalloc.stop()
     assert saved == 500
-    assert held[0] / saved < 2400
+    assert held[0] / saved < 400
 
 
 async def test_no_older_content_stands_in_for_one_that_fails(world: World, journal: Journal, tmp_path: Path) -> None:

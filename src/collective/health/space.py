@@ -128,7 +128,7 @@ def files_without_lists(reader: Reader, versions: Iterable[Version]) -> Iterator
     for store_id, version_id in versions:
         if store := reader.find_store(store_id):
             for number in reader.database.column(query, version_id, store.store_number):
-                yield store, b"/".join([store.path, *reader.tree.committed().last_names(store, number, {})])
+                yield store, b"/".join([store.path, *reader.tree.committed().last_names(store, number)])
 
 
 def removed_member_notes(writer: FeedWriter) -> Iterator[Finding]:

@@ -6,7 +6,7 @@
 import builtins
 import json
 import stat
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Sequence
 from itertools import repeat
 from shlex import quote
 from typing import TYPE_CHECKING, Any
@@ -246,12 +246,14 @@ class CommittedTree:
             names.append(name)
         return b"/".join([store.path, *reversed(names)])
 
-    def last_names(self, store: DataStore, number: int, given: Mapping[int, tuple[int, bytes]]) -> Sequence[bytes]:
+    def last_names(
+        self, store: DataStore, number: int, given: Callable[[int], tuple[int, bytes] | None] = lambda number: None
+    ) -> Sequence[bytes]:
         """The names from a DataStore's top to where an inode stands or last stood, with the `given` places before
         those of the tree. It does not check that the DataStore is readable."""
         names: dict[int, bytes] = {}
         while number != ROOT_NUMBER and number not in names:  # moves at two homes can form a cycle
-            parent, names[number] = given.get(number) or self.last_place(store, number)
+            parent, names[number] = given(number) or self.last_place(store, number)
             number = parent
         return [*reversed(names.values())]
 

@@ -21,7 +21,7 @@ class FormerFolder(NamedTuple):
 
     def path(self, reader: Reader) -> bytes:
         """Where it stood inside `store`."""
-        return b"/".join(reader.tree.committed().last_names(self.store, self.number, {}))
+        return b"/".join(reader.tree.committed().last_names(self.store, self.number))
 
     def has_history(self, reader: Reader, path: bytes) -> bool:
         """Whether a content is still kept at or below a path inside it."""

@@ -133,7 +133,7 @@ class PastTree:
         """Add a note for each DataStore at or below a name that was another folder then, or none: DataStores are found
         only by their present paths."""
         tree = self._reader.tree.committed()
-        path = b"/".join([tree.shown_path(store), *tree.last_names(store, ino & NUMBER_MASK, {}), name])
+        path = b"/".join([tree.shown_path(store), *tree.last_names(store, ino & NUMBER_MASK), name])
         for inner in tree.namespace.roots.values():
             if path_covers(path, shown := tree.shown_path(inner)) and self._last_change(inner) >= CHANGES_PER_SEQ:
                 note = f"the DataStore {path_text(shown)} may be left out: ask for it by that path"

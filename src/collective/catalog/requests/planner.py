@@ -16,10 +16,10 @@ from blake3 import blake3
 
 from collective.catalog.commit.inode_numbers import add_numbers, take_some
 from collective.catalog.commit.preconditions import content_of, expectation_of
+from collective.catalog.database.packed_map import PackedMap
 from collective.catalog.feeds.writer import FeedWriter
 from collective.catalog.models import DAMAGED_ROW_HINT, DataStore, Node, is_damaged, lookalike_hint, path_text
 from collective.catalog.queries.past_tree import inodes_at, last_attributes, last_xattrs
-from collective.catalog.requests.packed_map import PackedMap
 from collective.catalog.state.kept_files import has_housekeeping_name
 from collective.catalog.tree.namespace import conflict_name, located
 from collective.catalog.tree.operations import MAX_DEPTH, ROOT_NUMBER

@@ -15,6 +15,7 @@ from itertools import islice
 from shlex import quote
 from typing import Any, NamedTuple
 
+from collective.catalog.database.packed_map import PackedMap
 from collective.catalog.feeds.writer import FeedWriter
 from collective.catalog.models import DAMAGED_ROW_HINT, DataStore, Node, folder_entries, is_damaged
 from collective.catalog.permissions import path_covers
@@ -26,7 +27,6 @@ from collective.catalog.queries.past_tree import (
     inodes_named,
     last_attributes,
 )
-from collective.catalog.requests.packed_map import PackedMap
 from collective.catalog.requests.path_changes import copy_node
 from collective.catalog.requests.planner import (
     PAGE_NAMES,
@@ -337,7 +337,7 @@ class _Restore:
             plan.link(self.brought.get(node.number) or node.number, parent, name)
             return 0
         if content is not None and is_damaged(content) and not is_top:
-            path = plan.shown([*plan.tree.committed().last_names(plan.store, node.number, {})])
+            path = plan.shown([*plan.tree.committed().last_names(plan.store, node.number)])
             plan.note(f"{path} is damaged in this home's database, and was left out")
             return 0
         number = self.brought[node.number] = copy_node(plan, node, parent, name, content)

@@ -12,9 +12,9 @@ from operator import itemgetter
 from typing import NamedTuple
 
 from collective.catalog.commit.outbox import WAITING
+from collective.catalog.database.packed_map import PackedMap
 from collective.catalog.models import Node, folder_entries, is_damaged
 from collective.catalog.queries.past_tree import PastTree
-from collective.catalog.requests.packed_map import PackedMap
 from collective.catalog.requests.path_changes import copy_node, remove_tree
 from collective.catalog.requests.planner import PAGE_NAMES, Planner, shown_path
 from collective.catalog.requests.versions import is_lost

@@ -6,10 +6,10 @@ The removal of a name that was not a file's last is recorded only in its entry, 
 import stat
 from collections.abc import Container, Generator, Iterator, Set
 
+from collective.catalog.database.packed_map import PackedMap
 from collective.catalog.entries.entry import parse_entry
 from collective.catalog.models import Node, is_damaged
 from collective.catalog.queries.past_tree import PastTree, inodes_at
-from collective.catalog.requests.packed_map import PackedMap
 from collective.catalog.requests.path_changes import copy_node
 from collective.catalog.requests.planner import PAGE_NAMES, Planner, committed_mode
 from collective.catalog.tree.inode_tables import CHANGES_PER_SEQ

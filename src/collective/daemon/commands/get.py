@@ -15,10 +15,10 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 from collective.catalog import Inline, Node, VersionReference, is_returning
+from collective.catalog.database.packed_map import PackedMap
 from collective.catalog.models import folder_entries
 from collective.catalog.permissions import path_covers
 from collective.catalog.queries.past_tree import PastTree
-from collective.catalog.requests.packed_map import PackedMap
 from collective.catalog.retention.pins import nested_datastores
 from collective.core.clock import Clock
 from collective.core.errors import CollectiveError, Conflict, Full, Misconfigured, NotFound, Refused, Unreachable

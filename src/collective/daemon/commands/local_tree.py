@@ -16,7 +16,7 @@ from functools import cached_property
 from itertools import batched
 from pathlib import Path
 
-from collective.catalog.requests.packed_map import PackedMap
+from collective.catalog.database.packed_map import PackedMap
 from collective.chunks.disk import MARKER
 from collective.core.errors import Conflict, Misconfigured, NotFound, Refused
 from collective.core.file_lookup import exists, glob

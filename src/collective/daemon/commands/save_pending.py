@@ -1,19 +1,20 @@
 """`pending --save`: copies the files of the write queue and of the mounts' journals onto this machine."""
 
 import os
-from collections.abc import Awaitable, Callable, Container, Iterator, Sequence
+from collections.abc import Container, Iterator, Sequence
 from contextlib import ExitStack, suppress
-from functools import partial
 from pathlib import Path
 
 from collective.catalog import Node
 from collective.catalog.commit.adopted_queue import adopted_version
 from collective.catalog.commit.queued_files import QueuedLinks
+from collective.catalog.database.packed_map import PackedMap
 from collective.catalog.tree.namespace import NUMBER_MASK, marked
 from collective.core.address import validate_name
 from collective.core.clock import Clock
 from collective.core.errors import CollectiveError, Conflict, NotFound, Refused, Unreachable
 from collective.core.layout import MAX_CHUNK_SIZE_BYTES
+from collective.core.spool import Spool
 from collective.core.whole_files import sync_folder
 from collective.daemon.commands.fetch_file import fetch_file, if_supported, open_partial, replacing, writing_to
 from collective.daemon.commands.many_files import Failures
@@ -29,8 +30,8 @@ from collective.mount.writeback.uploads import FrozenBytes, UploadPacer
 from collective.transfer.version_stream import write_all
 
 JOURNAL_ATTEMPTS = 5  # a running mount may be in the middle of a record
-Save = Callable[[Path, Container[Path]], Awaitable[bool]]
-"""Writes one file to a target; its partial file replaces none of the other targets. False: it has left the queue."""
+_File = tuple[bytes, int] | int
+"""The DataStore and inode number of a queued file, or the index of an unsent one."""
 
 
 class _Existing:
@@ -51,9 +52,10 @@ async def save_pending(home: Home, folder: Path, clock: Clock) -> tuple[int, Fai
             with failures.catching(path := journal_path(home.mounts, number)):
                 journals.append(_read_journal(path, stack))
         async with open_read_side(home, clock) as side:
-            for save, target in _targets(_files(side, journals), folder, failures):
+            pending = _PendingFiles(side)
+            for file, target in _targets(pending.files(journals), folder, home.path, failures):
                 with failures.catching(target):
-                    saved += await save(target, _Existing())
+                    saved += await pending.save(file, target)
     with writing_to(folder):  # the user may discard the changes next
         for inner, _, _ in os.walk(folder):
             sync_folder(Path(inner))
@@ -73,32 +75,46 @@ def _read_journal(path: Path, stack: ExitStack) -> JournalSnapshot:
     )
 
 
-def _files(side: ReadSide, journals: Sequence[JournalSnapshot]) -> Iterator[tuple[Save, Sequence[bytes], bool]]:
-    """Each with the names of its path, and whether another file has replaced it; the last written first."""
-    with side.reader.database.read_transaction():  # an adoption moves changes from one queue to another
-        tops = {store.feed_id: store.path_before.split(b"/")[1:] for store in side.reader.datastores()}
-        queues = {store_id: QueuedLinks(side.reader, side.reader.store(store_id)) for store_id in tops}
+class _PendingFiles:
+    """The files of the write queue and of journals."""
 
-    def names(store_id: bytes, number: int) -> tuple[Sequence[bytes], bool]:
-        if store_id not in tops:
+    def __init__(self, side: ReadSide) -> None:
+        self._side = side
+        self._unsent: list[tuple[JournalSnapshot, DirtyFile]] = []
+        with side.reader.database.read_transaction():  # an adoption moves changes from one queue to another
+            self._tops = {store.feed_id: store.path_before.split(b"/")[1:] for store in side.reader.datastores()}
+            self._queues = {store_id: QueuedLinks(side.reader, side.reader.store(store_id)) for store_id in self._tops}
+
+    def files(self, journals: Sequence[JournalSnapshot]) -> Iterator[tuple[_File, Sequence[bytes], bool]]:
+        """Each with the names of its path, and whether another file has replaced it; the last written first."""
+        bases = {}
+        for journal in journals:
+            for record in journal.records:
+                if isinstance(record, OperationRecord) and record.store_id in self._queues:
+                    self._queues[record.store_id].note_place(record.operation)
+            for file in changed_files(journal.records):
+                bases[key := (file.store_id, file.ino & NUMBER_MASK)] = file.base
+                self._unsent.append((journal, file))
+                yield len(self._unsent) - 1, *self._names(*key)
+        for store_id, queued in self._queues.items():
+            for number in queued.files():
+                with suppress(NotFound):  # saving it decides whether that is a failure
+                    if (key := (store_id, number)) in bases and bases[key] == queued.content(queued.node(number)):
+                        continue
+                yield key, *self._names(*key)
+
+    def _names(self, store_id: bytes, number: int) -> tuple[Sequence[bytes], bool]:
+        if store_id not in self._tops:
             return [b"nameless %d" % number], False
-        inner, is_replaced = queues[store_id].final_names(number)
-        return [*tops[store_id], *inner], is_replaced
+        inner, is_replaced = self._queues[store_id].final_names(number)
+        return [*self._tops[store_id], *inner], is_replaced
 
-    bases = {}
-    for journal in journals:
-        for record in journal.records:
-            if isinstance(record, OperationRecord) and record.store_id in queues:
-                queues[record.store_id].note_place(record.operation)
-        for file in changed_files(journal.records):
-            bases[key := (file.store_id, file.ino & NUMBER_MASK)] = file.base
-            yield partial(_save_unsent, side, journal, file), *names(*key)
-    for store_id, queued in queues.items():
-        for node in queued.files():
-            with suppress(NotFound):  # saving it decides whether that is a failure
-                if (key := (store_id, node.number)) in bases and bases[key] == queued.content(node):
-                    continue
-            yield partial(_save_queued, side, queued, node), *names(*key)
+    async def save(self, file: _File, target: Path) -> bool:
+        """Write one of `files`; its partial file replaces no other. False: it has left the queue."""
+        if isinstance(file, int):
+            return await _save_unsent(self._side, *self._unsent[file], target, _Existing())
+        queued = self._queues[file[0]]
+        return await _save_queued(self._side, queued, queued.node(file[1]), target, _Existing())
 
 
 async def _save_queued(side: ReadSide, queued: QueuedLinks, node: Node, target: Path, taken: Container[Path]) -> bool:
@@ -136,29 +152,31 @@ async def _save_unsent(
 
 
 def _targets(
-    files: Iterator[tuple[Save, Sequence[bytes], bool]], folder: Path, failures: Failures
-) -> Iterator[tuple[Save, Path]]:
+    files: Iterator[tuple[_File, Sequence[bytes], bool]], folder: Path, spool_folder: Path, failures: Failures
+) -> Iterator[tuple[_File, Path]]:
     """Each file with a free path. All folders are made first, so that no file takes the name of one."""
     with writing_to(folder):
         folder.mkdir(0o700, parents=True, exist_ok=True)  # the names may come from private folders
         if any(folder.iterdir()):
             raise Conflict(f"{folder} is not empty", "name a new folder")
-    placed = []  # paths as strings: a Path takes several times the memory
-    for save, names, is_replaced in files:
+    placed: Spool[tuple[_File, str, bool]] = Spool(spool_folder)
+    # By the hashes of paths, which are shorter. A collision only numbers a file whose name was free.
+    is_given: PackedMap[int, bool] = PackedMap()  # an older file must not take the name of one that failed
+    numbers: PackedMap[int] = PackedMap()
+    for file, names, is_replaced in files:
         path = folder.joinpath(*map(_local_name, names))
         with failures.catching(path), writing_to(path.parent):
             path.parent.mkdir(parents=True, exist_ok=True)
-            placed.append((save, str(path), is_replaced))
-    numbers = {wanted: 1 for _, wanted, _ in placed}
-    given = set()  # an older file must not take the name of one that failed
-    for save, wanted, is_replaced in placed:
-        target, is_taken = wanted, is_replaced
-        while is_taken or target in given or os.path.lexists(target):
-            numbers[wanted] += 1
-            target = os.fsdecode(marked(os.fsencode(wanted), b" (%d)" % numbers[wanted]))
-            is_taken = target in numbers
-        given.add(target)
-        yield save, Path(target)
+            placed.extend([(file, str(path), is_replaced)])
+            is_given[hash(str(path))] = False
+    for file, wanted, is_replaced in placed:
+        target, is_taken = wanted, is_replaced or is_given[hash(wanted)]
+        while is_taken or os.path.lexists(target):
+            numbers[hash(wanted)] = number = (numbers.get(hash(wanted)) or 1) + 1
+            target = os.fsdecode(marked(os.fsencode(wanted), b" (%d)" % number))
+            is_taken = hash(target) in is_given
+        is_given[hash(target)] = True
+        yield file, Path(target)
 
 
 def _local_name(name: bytes) -> str:

@@ -1,12 +1,14 @@
-"""A dict with a number or a path for each of a million files, in a third of the memory."""
+"""A dict with a small value for each of a million files, in a third of the memory."""
 
+import marshal
 import sqlite3
 import weakref
+from typing import Any
 
 PLAIN_ITEMS = 50_000  # 10 MB; each further one takes some microseconds to set or get
 
 
-class PackedMap[Key: int | tuple[int | bytes, ...], Value: int | bytes = int]:
+class PackedMap[Key: int | tuple[int | bytes, ...], Value: int | bytes | tuple[Any, ...] = int]:
     """The first items lie in a dict, the others in an in-memory table of SQLite. For one thread at a time."""
 
     def __init__(self) -> None:
@@ -21,7 +23,7 @@ class PackedMap[Key: int | tuple[int | bytes, ...], Value: int | bytes = int]:
             self._packed = sqlite3.connect(":memory:", check_same_thread=False)
             weakref.finalize(self, self._packed.close)
             self._packed.execute("CREATE TABLE items (key TEXT PRIMARY KEY, value) WITHOUT ROWID")
-        self._packed.execute("REPLACE INTO items VALUES (?, ?)", (repr(key), value))
+        self._packed.execute("REPLACE INTO items VALUES (?, ?)", (repr(key), marshal.dumps(value)))
 
     def __getitem__(self, key: Key) -> Value:
         if (value := self.get(key)) is None:
@@ -40,4 +42,4 @@ class PackedMap[Key: int | tuple[int | bytes, ...], Value: int | bytes = int]:
         if self._packed is None or key in self._plain:
             return self._plain.get(key)
         row = self._packed.execute("SELECT value FROM items WHERE key = ?", (repr(key),)).fetchone()
-        return row[0] if row else None
+        return marshal.loads(row[0]) if row else None
