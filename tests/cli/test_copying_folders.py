@@ -612,6 +612,19 @@ def test_get_keeps_neither_a_path_nor_an_error_in_memory_for_each_hard_link(
     assert fails or shape(tmp_path / "back") == shape(source)
 
 
+def test_put_keeps_no_list_of_queued_files_in_memory(
+    library: Library, source: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(spool, "PAGE_ITEMS", 16)
+    monkeypatch.setattr(Reader, "has_queued", lambda *_: True)
+    monkeypatch.setattr(put, "_add_late_answers", late := Mock())
+    for number in range(200):
+        (source / str(number)).touch()
+    library.run("put", source, "/media/in")
+    _, *lists, _, _ = late.call_args.args
+    assert held_bytes(lists) < 200 * 80
+
+
 def test_put_lists_and_orders_hard_links_in_little_memory(source: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(packed_map, "PLAIN_ITEMS", 1)
     for number in range(100):
@@ -1446,6 +1459,6 @@ async def test_put_names_the_holders_of_the_content_and_not_of_the_last_entry() 
     async def call(request: Any, *_: object) -> AwaitLevelReply:
         return AwaitLevelReply(level="two", holders=["alice", "bob"] if request.version_id else ["alice", "carol"])
 
-    batches = [put._CommittedBatch(CommitReply(), versions, []) for versions in ([b"film"], [])]
+    batches = [put._CommittedBatch(CommitReply(), versions) for versions in ([b"film"], [])]
     await put._await_level(Mock(call=call), batches, 1, result := put.PutResult(asked="two"))
     assert result.holders == ["alice", "bob"]

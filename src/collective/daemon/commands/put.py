@@ -45,15 +45,16 @@ AWAITS_WRITERS = "some files are new, and another user or machine may still be w
 REPLACED = "replaced a file of the same name, which `collective versions` or the trash keeps for a while"
 AFTER_REFUSAL = "once the cause has ended: collective pending --retry; `collective pending` lists what is kept here"
 
+_Queued = tuple[bytes, int | bytes, str, int]
+"""A file that the owner may not have: its DataStore, its key in `refusal_reasons`, its source and its mode."""
+
 
 @dataclass(frozen=True)
 class _CommittedBatch:
-    """What was committed together, to wait for its level. `queued`: the sources that the owner may not have, with
-    their modes, by a key of `refusal_reasons`."""
+    """What was committed together, to wait for its level."""
 
     reply: control_pb2.CommitReply
     version_ids: list[bytes]
-    queued: list[tuple[int | bytes, str, int]]
 
 
 async def put_path(
@@ -93,6 +94,7 @@ async def put_path(
             find = side.reader.tree.find
             await asyncio.to_thread(removal.spare_on_shares, files, lambda at: find(at, owner or None) is not None)
         stored: list[_CommittedBatch] = []
+        queued: Spool[_Queued] = Spool(home.path)
         try:
             parts, existing = by_datastore(side, files, owner)
         finally:  # a rename may be why a path lies in no DataStore
@@ -101,7 +103,9 @@ async def put_path(
             raise Refused("these files go into several DataStores", "move them one at a time")
         with _reporting_early_end(removal, result, options.on_stopped):
             for store, part in parts:
-                put = _Put(control, side, store, owner, options, result, progress, removal, level_timeout_seconds)
+                put = _Put(
+                    control, side, store, owner, options, result, progress, removal, level_timeout_seconds, queued
+                )
                 if options.exact and store.readable:
                     await put.prepare_exact(file for file in part if file.path not in named)
                 stored += await put.run(part)
@@ -124,7 +128,7 @@ async def put_path(
         finally:
             reminder.cancel()
         result.level_seconds = clock.monotonic() - began
-        await asyncio.to_thread(_add_late_answers, side.reader, stored, began_nanoseconds, result)
+        await asyncio.to_thread(_add_late_answers, side.reader, stored, queued, began_nanoseconds, result)
     return result
 
 
@@ -147,17 +151,18 @@ def _reporting_early_end(
         raise
 
 
-def _add_late_answers(reader: Reader, stored: list[_CommittedBatch], began_nanoseconds: int, result: PutResult) -> None:
+def _add_late_answers(
+    reader: Reader, stored: list[_CommittedBatch], queued: Spool[_Queued], began_nanoseconds: int, result: PutResult
+) -> None:
     """Correct `result` by what the owners have answered to its queued changes. The level says nothing about refused
     ones."""
-    queues = {one.reply.store_id for one in stored if one.queued}
+    queues = {store_id for store_id, *_ in queued}
     is_waiting = any(reader.has_queued(store_id, WAITING) for store_id in queues)
     reasons = {store_id: refusal_reasons(reader, store_id, began_nanoseconds) for store_id in queues}
     refused = {
-        source: (one.reply.store_id, reasons[one.reply.store_id][key], mode)
-        for one in stored
-        for key, source, mode in one.queued
-        if key in reasons[one.reply.store_id]
+        source: (store_id, reasons[store_id][key], mode)
+        for store_id, key, source, mode in queued
+        if key in reasons[store_id]
     }
     for source, (store_id, reason, _) in refused.items():
         result.failures.add(source, Refused(f"{reader.store(store_id).owner} refused it: {reason}", AFTER_REFUSAL))
@@ -182,6 +187,7 @@ class _Put:
     progress: Progress
     removal: SourceRemoval | None
     level_timeout_seconds: float
+    queued: Spool[_Queued]
     _stored: list[_CommittedBatch] = field(default_factory=list)
     _errors: dict[bytes, int] = field(default_factory=dict)  # by path in `_linked`: its place among the failures
     _linked: set[bytes] = field(default_factory=set)  # the paths of files that get hard links
@@ -300,9 +306,9 @@ class _Put:
                 self._fail(one.file, self._contents.refuse(ready[0].file, error))
             return
         version_ids = [one.put.content.version_id for one in ready if one.put.content.version_id]
-        may_be_queued = any(self.side.reader.has_queued(reply.store_id, state) for state in (WAITING, REFUSED))
-        queued = await asyncio.to_thread(self._identify, ready, request.id.random) if may_be_queued else []
-        self._stored.append(_CommittedBatch(reply, version_ids, queued))
+        if any(self.side.reader.has_queued(reply.store_id, state) for state in (WAITING, REFUSED)):
+            await asyncio.to_thread(self._note_queued, ready, request.id.random)
+        self._stored.append(_CommittedBatch(reply, version_ids))
         files = [one for one in ready if stat.S_ISREG(one.put.mode)]
         self.result.files += len(files)
         self.result.staged += len(files) if reply.staged else 0
@@ -318,14 +324,13 @@ class _Put:
         if self.removal is not None:
             await self._remove_sources(self.removal, ready, reply)
 
-    def _identify(self, ready: list[UploadedFile], request_id: bytes) -> list[tuple[int | bytes, str, int]]:
-        """`_CommittedBatch.queued`. Inodes are looked up now, since other members' changes may take the names. Without
-        READ there is no tree, and the file's only operation has the request's id."""
-        found = []
+    def _note_queued(self, ready: list[UploadedFile], request_id: bytes) -> None:
+        """Inodes are looked up now, since other members' changes may take the names. Without READ there is no tree, and
+        the file's only operation has the request's id."""
         for one in ready:
             node = self.side.reader.tree.find(one.file.path, self.owner or None) if self.store.readable else None
-            found.append((node.number if node else request_id, str(one.file.source), one.put.mode))
-        return found
+            key = node.number if node else request_id
+            self.queued.extend([(self.store.feed_id, key, str(one.file.source), one.put.mode)])
 
     async def _remove_sources(
         self, removal: SourceRemoval, ready: list[UploadedFile], reply: control_pb2.CommitReply
