@@ -630,6 +630,30 @@ def test_only_the_changes_that_a_path_depends_on_are_laid_on(away: Away, long_qu
     assert len(away.bob.reader.tree._overlay) == 4  # both folders, and the files of one
 
 
+def test_a_walk_through_a_long_queue_keeps_few_changes_in_memory(
+    away: Away, long_queues: None, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(joined_tree, "MAX_ROWS_LOADED", 5)
+    paths = [b"/media/%d/%d" % (folder, file) for folder in range(8) for file in range(8)]
+    with away.bob.database.change():
+        for path in paths:
+            away.put(path, path)
+    for path in paths:
+        assert away.read(path) == path
+        assert len(away.bob.reader.tree._overlay) <= len(paths) * 2 // 3
+
+
+def test_a_large_queued_folder_is_not_loaded_anew_for_each_file(
+    away: Away, long_queues: None, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(joined_tree, "MAX_ROWS_LOADED", 5)
+    queue_files(away, 30)
+    away.bob.reader.tree.resolve(b"/media")
+    overlay = away.bob.reader.tree._overlay
+    tree_of(away.bob)
+    assert away.bob.reader.tree._overlay is overlay
+
+
 def test_a_mount_leaves_no_changes_for_later(away: Away, long_queues: None) -> None:
     """Films would pause while a listing loads them."""
     tree = joined_tree.JoinedTree(away.bob.reader)

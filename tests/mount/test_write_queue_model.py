@@ -86,6 +86,7 @@ class Faults:
         self.pause_rate = choice([0.05, 0.2, 0.7])
         monkeypatch.setattr(joined_tree, "ROWS_PER_LOOK", choice([1, 3]))
         monkeypatch.setattr(joined_tree, "MAX_ROWS_REAPPLIED", joined_tree.ROWS_PER_LOOK)
+        monkeypatch.setattr(joined_tree, "MAX_ROWS_LOADED", -1000 if self.pause_rate > 0.5 else 1000)
         monkeypatch.setattr(send_queue, "BATCH_OPERATIONS", choice([1, 4, 512]))
         monkeypatch.setattr(outbox_sender, "OPERATIONS_PER_CALL", choice([1, 4, 256]))
 

@@ -20,9 +20,10 @@ class DeferredChanges:
     def __init__(self) -> None:
         self.count = 0  # that are not taken
         self._last: dict[int, array[int]] = {}  # pages with the index of each inode's last change; 0: none
-        self._numbers = array("q", [0])  # in the queue, by index; 0: taken
+        self._numbers = array("q", [0])  # in the queue, by index; negative: taken
         self._earlier = array("I")  # the indices of the changes that each depends on, one run after the other
         self._ends = array("I", [0])  # of those runs
+        self.returnable = array("I")  # the indices that were taken since the last `keep_taken`
 
     def add(self, number: int, operation: feed_pb2.TreeOperation) -> None:
         """Append a change that names every inode that it changes."""
@@ -36,21 +37,35 @@ class DeferredChanges:
         self.count += 1
 
     def take(self, inodes: Iterable[int]) -> Sequence[int]:
-        """The numbers of the changes that these inodes depend on, in order. Each is returned once."""
+        """The numbers of the changes that these inodes depend on, in order. Each is returned once, until
+        `put_back`."""
         places = (divmod(inode, _INODES_PER_PAGE) for inode in inodes)
         taken, heap = array("q"), sorted(-self._last[page][slot] for page, slot in places if page in self._last)
         while heap:  # the latest first
-            if number := self._numbers[index := -heappop(heap)]:
+            if (number := self._numbers[index := -heappop(heap)]) > 0:
                 taken.append(number)
-                self._numbers[index] = 0
+                self._numbers[index] = -number
+                self.returnable.append(index)
                 for earlier in self._earlier[self._ends[index - 1] : self._ends[index]]:
                     heappush(heap, -earlier)
         self.count -= len(taken)
         return taken[::-1]
 
+    def keep_taken(self) -> None:
+        """Exempt the changes that are taken so far from `put_back`."""
+        del self.returnable[:]
+
+    def put_back(self) -> set[int]:
+        """Defer the `returnable` changes again; their numbers."""
+        indices, self.returnable = self.returnable, array("I")
+        for index in indices:
+            self._numbers[index] *= -1
+        self.count += len(indices)
+        return {self._numbers[index] for index in indices}
+
     def remaining(self) -> Sequence[int]:
         """The numbers of the changes that are not taken, in order."""
-        return array("q", filter(None, self._numbers))
+        return array("q", (number for number in self._numbers if number > 0))
 
 
 def inodes_of(operation: feed_pb2.TreeOperation) -> set[int]:

@@ -9,8 +9,8 @@ import builtins
 import math
 import struct
 import threading
-from collections.abc import Callable, Sequence
-from contextlib import suppress
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager, suppress
 from functools import partial
 from typing import TYPE_CHECKING, TypeGuard
 
@@ -37,6 +37,7 @@ if TYPE_CHECKING:
     from collective.catalog.queries.reader import Counters, Reader
 
 MAX_ROWS_REAPPLIED = 32  # after each entry while one is refused: 5 ms on the event loop of a mount
+MAX_ROWS_LOADED = 10_000  # of the deferred ones, beyond what a path may need: 9 MB
 _ROW = struct.Struct("q16s")  # a queued change's number, and the random part of its id
 _WITH_STORES = """
     WITH RECURSIVE stores (id) AS (
@@ -56,8 +57,8 @@ class JoinedTree:
     """Names, inodes and contents by path and inode, as they are at each call. Thread-safe.
 
     A call about a DataStore with queued changes first reads what was queued since the last, which takes seconds for a
-    long queue: a coordinator asks in a thread. Of a long queue only the changes that an answer depends on are applied.
-    Queued changes with numbers above `up_to` are left out.
+    long queue: a coordinator asks in a thread. Of a long queue only the changes that an answer depends on are applied,
+    and dropped when they become many. Queued changes with numbers above `up_to` are left out.
     """
 
     def __init__(self, reader: Reader, up_to: float = math.inf) -> None:
@@ -71,6 +72,7 @@ class JoinedTree:
         self._checked: Counters | None = None  # when the overlay was last compared with the tree
         self._stores: dict[bytes, QueuedStore | None] = {}  # those with rows; None: not shown
         self._rows = bytearray()  # a `_ROW` for each that was read, in order
+        self._most_needed = 0  # rows that were applied at once
         self._has_stale_overrides = False  # whether the overlay may still show refused or discarded changes
         self._queued: tuple[int, int, frozenset[int]] = (-1, -1, frozenset())  # `joined`, `queue`, what `_look` found
 
@@ -84,7 +86,7 @@ class JoinedTree:
         """Read everything anew at the next call."""
         self._committed, self._queued = None, (-1, -1, frozenset())
         with self._lock:
-            self._rows, self._stores, self._seen = bytearray(), {}, -1
+            self._rows, self._stores, self._seen, self._most_needed = bytearray(), {}, -1, 0
             self._overlay = Overlay(self)
 
     @property
@@ -318,22 +320,43 @@ class JoinedTree:
                     self._read_queue(committed, counters)
                 self._overlay.refused_stores = set(self._reader.database.column(_REFUSED_STORES))
             self._checked = counters
+        self._unload_if_large()
         self._apply_deferred([ino])
         return self._overlay
+
+    def _unload_if_large(self) -> None:
+        """Start a new overlay without the deferred changes. The limit leaves room for the largest folder, which would
+        else be loaded anew for each of its names."""
+        stores = [*filter(None, self._stores.values())]
+        if sum(store.unloadable for store in stores) <= MAX_ROWS_LOADED + 2 * self._most_needed:
+            return
+        old, self._overlay = self._overlay, Overlay(self._overlay.base, self._queued_content)
+        self._overlay.refused_stores = old.refused_stores
+        with self._applying():
+            for store in stores:
+                store.move_to(self._overlay)
+        self._most_needed = max(self._most_needed, len(self._overlay))
 
     def _apply_deferred(self, inos: Sequence[int]) -> bool:
         """Apply the deferred changes that these inodes depend on; whether there were any."""
         work = [(store, rows) for store in self._stores.values() if store and (rows := store.take_deferred(inos))]
-        try:
-            for store, rows in work:
-                with self._reader.database.read_transaction():
-                    if self._reader.counters().queue != self._seen:  # else old overrides hide what has drained since
-                        self._settle_gone_rows()
-                    store.apply_rows(rows)
-        except BaseException:
-            self.forget()  # the rows are taken
-            raise
+        for store, rows in work:
+            self._most_needed = max(self._most_needed, len(rows))
+            with self._applying():
+                if self._reader.counters().queue != self._seen:  # else old overrides hide what has drained since
+                    self._settle_gone_rows()
+                store.apply_rows(rows)
         return bool(work)
+
+    @contextmanager
+    def _applying(self) -> Iterator[None]:
+        """A read transaction in which rows are applied that count as taken already."""
+        try:
+            with self._reader.database.read_transaction():
+                yield
+        except BaseException:
+            self.forget()
+            raise
 
     def _is_outdated(self, counters: Counters) -> bool:
         """Whether a DataStore with rows has become visible, or its refused changes have to be reapplied."""

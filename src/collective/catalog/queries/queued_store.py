@@ -24,14 +24,17 @@ if TYPE_CHECKING:
     from collective.catalog.queries.reader import Reader
 
 ROWS_PER_LOOK = 1024
-_ROWS = "SELECT number, operation, since_ms FROM json_each(?) CROSS JOIN staged ON number = value WHERE shown"
+_ROWS = (
+    "SELECT number, operation, since_ms, state FROM json_each(?) CROSS JOIN staged ON number = value"
+    " WHERE shown AND +feed_id = ?"
+)
 _REMOVED_SINCE = (
     "SELECT inode FROM history INDEXED BY history_by_end WHERE store = ? AND replaced_change >= ? AND removed"
 )
 
 
 class QueuedStore:
-    """One DataStore's part of an overlay, for as long as that overlay is used."""
+    """One DataStore's part of an overlay."""
 
     def __init__(self, reader: Reader, overlay: Overlay, store: DataStore) -> None:
         self._reader = reader
@@ -62,7 +65,19 @@ class QueuedStore:
             self.apply_rows(self._deferred.take(inodes_of(change.operation)))
             if place and (existing := self._state.target(*place)):
                 self.apply_rows(self._deferred.take([existing]))
+        self._deferred.keep_taken()  # this row stays in the overlay, and may depend on them
         self._lay_on(number, change, since_ms * 10**6, refused=state == "refused")
+
+    @property
+    def unloadable(self) -> int:
+        """How many rows in the overlay `move_to` would defer again."""
+        return len(self._deferred.returnable)
+
+    def move_to(self, overlay: Overlay) -> None:
+        """Go on in another overlay, with only the rows that cannot be deferred. Call it in a read transaction."""
+        kept = sorted(self._overlay.seqs() - self._deferred.put_back())
+        self._overlay, self._state = overlay, StoreState(overlay, self._store, self._reader.own_domain)
+        self.apply_rows(kept)
 
     def take_deferred(self, inos: Iterable[int]) -> Sequence[int]:
         """The rows that the caller has to apply before the overlay shows these inodes of the joined tree."""
@@ -74,13 +89,11 @@ class QueuedStore:
         """Apply deferred rows, except those that have left the queue. Call it in a read transaction: a change that
         drains meanwhile would meet its own result."""
         for start in range(0, len(numbers), ROWS_PER_LOOK):
-            rows = self._reader.database.rows(_ROWS, json.dumps([*numbers[start : start + ROWS_PER_LOOK]]))
-            for number, raw, since_ms in sorted(rows):
+            page = json.dumps([*numbers[start : start + ROWS_PER_LOOK]])
+            for number, raw, since_ms, state in sorted(self._reader.database.rows(_ROWS, page, self._store.feed_id)):
                 change = self._reader.database.decode(submit_pb2.StagedOperation, raw)
-                self._lay_on(number, change, since_ms * 10**6, refused=False)
+                self._lay_on(number, change, since_ms * 10**6, refused=state == "refused")
             self._overlay.pack()
-        if not self._deferred.count:
-            self._deferred = DeferredChanges()  # frees its arrays
 
     def _lay_on(self, number: int, change: submit_pb2.StagedOperation, time_ns: int, *, refused: bool) -> None:
         """Apply a queued change to the overlay. Under a taken name it gets the name that the owner will give it; an

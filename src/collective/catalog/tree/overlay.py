@@ -62,6 +62,10 @@ class Overlay:
         """Operations that changed something and are not settled."""
         return len(self._touched)
 
+    def seqs(self) -> set[int]:
+        """Of those operations."""
+        return set(self._touched)
+
     def overrides(self, ino: int) -> bool:
         """Whether an inode is shown as changes that are not settled left it."""
         return ino in self.nodes

@@ -77,6 +77,9 @@ class OverridesBySeq:
     def __len__(self) -> int:
         return sum(len(set(slots)) for slots, _ in self._pages.values())
 
+    def __iter__(self) -> Iterator[int]:
+        return (page * _SEQS_PER_PAGE + slot for page, (slots, _) in self._pages.items() for slot in set(slots))
+
     def add(self, seq: int, touched: Sequence[Override]) -> None:
         page, slot = divmod(seq, _SEQS_PER_PAGE)
         slots, overrides = self._pages.get(page) or self._pages.setdefault(page, (bytearray(), []))
