@@ -473,7 +473,7 @@ async def test_a_copy_that_was_given_up_is_asked_for_when_the_last_one_breaks(wo
     assert not world.disks[BOB].chunks
 
 
-async def test_a_full_disk_takes_popular_copies_at_once(world: World) -> None:
+async def test_a_full_disk_takes_popular_copies_once_others_show_theirs(world: World) -> None:
     """Those read longest ago, until a fifth is free; a copy that is only too many waits its week."""
     world.ask_for(2)
     await world.place()
@@ -488,7 +488,13 @@ async def test_a_full_disk_takes_popular_copies_at_once(world: World) -> None:
     await world.days_pass(world.carol, 1)
     assert set(disk.chunks) == world.chunks
     disk.all()[0].status = lane_pb2.NodeStatusReply(free_bytes=1000, capacity_bytes=30_000)
-    await world.days_pass(world.carol, 1)
+    deletion = Deletion(world.carol, disk, ChunkGuard(), frozenset, in_step=lambda: EVERYBODY, rest_seconds=0.0)
+    deletion.spot_check = AsyncMock(side_effect=[False, True])
+    await deletion.sweep()
+    assert set(disk.chunks) == world.chunks
+    disk.all()[0].status = lane_pb2.NodeStatusReply(free_bytes=0, capacity_bytes=0)
+    deletion.request_space()
+    await deletion.sweep()
     assert world.chunks - set(disk.chunks) == set(world.chunks_of(first))
     assert [file.version_id for file in popular.popular_files(world.carol.writer)] == [last]
     assert set(world.chunks_of(never)) <= set(disk.chunks)

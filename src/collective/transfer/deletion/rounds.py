@@ -69,7 +69,7 @@ class Deletion:
     held_back_bytes: int = 0  # encrypted bytes that the last round kept for …
     held_back_for: tuple[str, ...] = ()  # … owners whose lists of chunks are missing, or who await their entries
     lost_lists: list[Version] = field(default_factory=list)  # own versions that stopped or limited the last round
-    _unpinned: set[Version] = field(default_factory=set)  # since the start, and not spot-checked yet
+    _unpinned: set[Version] = field(default_factory=set)  # or not popular any more; not spot-checked yet
     _waited_for: str = ""  # why a round last did not begin
     _noted_at: float = math.nan  # monotonic seconds
     _next_at: float = math.inf  # a round that is due before its day
@@ -243,7 +243,7 @@ class Deletion:
             await in_slices(self.catalog.write, release_replaced(self.catalog.writer))
             await in_slices(self.catalog.write, release_purged(self.catalog.writer, self.in_step()))
             lacking_bytes = missing_space_bytes(*space_on_nodes(self.nodes.all())) if self.is_full() else 0
-            unpopular = await self.catalog.change(forget_longest_unread, lacking_bytes)
+            self._unpinned |= await self.catalog.change(forget_longest_unread, lacking_bytes)
             counted = counted_here(self.catalog.writer)
             before, bases = chains(self.catalog.writer), self.bases() or set()
             chunks = await list_chunks(self.nodes, self.nodes.all(), self.rest_seconds)
@@ -265,8 +265,7 @@ class Deletion:
             for part in by_count(found.surplus, GIVEN_UP_AT_ONCE):  # no home counts on them when they are deleted
                 staying = await self.catalog.change(give_up, part, self.in_step())
                 self._has_kept_surplus |= bool(staying)
-                # nobody asked for these copies; or others showed the same bytes (transfer/replicas/overflow)
-                at_once = {one for one in part if one in unpopular or one[0] in own} - {*staying}
+                at_once = {one for one in part if one[0] in own} - {*staying}  # others showed them (replicas/overflow)
                 unheld |= whole.intersection(part) - {*staying}
                 found.listed |= await asyncio.to_thread(unneeded.chunks_of, self.catalog.writer, at_once)
                 await asyncio.to_thread(unneeded.keep_chunks, self.catalog.writer, chunks, staying)
