@@ -51,3 +51,23 @@ def test_an_unpinned_copy_stays_while_its_owner_cannot_show_its_own(pair: tuple[
     bob.ok("unpin", "/media/film")
     wait_for(lambda: "7 more days" in bob.ok("status").out, "bob to keep the chunks for a week")
     assert len(list(bob.path.glob("storage/chunks/*/*"))) == 3
+
+
+@pytest.mark.long
+def test_an_unpinned_copy_repairs_its_owners_damaged_one(pair: tuple[Home, Home], tmp_path: Path) -> None:
+    """The damage is in the first segment, for which a spot check never asks."""
+    alice, bob = pair
+    (tmp_path / "film").write_bytes(os.urandom(8_000_000))
+    alice.ok("datastore", "create", "/media", "--replicas", "1")
+    wait_for(lambda: "background check: last finished" in alice.run("health", "-v").out, "the first check to end")
+    alice.ok("put", tmp_path / "film", "/media/film")
+    alice.ok("datastore", "grant", "/media", "read", "bob@media.collective")
+    wait_for(lambda: not bob.run("pin", "/media/film").code, "bob to see the film")
+    wait_for(lambda: "to come" not in bob.ok("pin").out, "bob's copy")
+    (chunk,) = alice.path.glob("storage/chunks/*/*")
+    whole = chunk.read_bytes()
+    chunk.write_bytes(bytes(100) + whole[100:])
+    bob.ok("unpin", "/media/film")
+    wait_for(lambda: (alice.path / "storage" / "quarantine" / chunk.name).exists(), "the chunk to be set aside")
+    wait_for(chunk.exists, "the repair", 90)
+    assert chunk.read_bytes() == whole

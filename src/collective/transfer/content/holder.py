@@ -17,6 +17,7 @@ from collective.core.errors import CollectiveError, Corrupt, NotFound, Refused, 
 from collective.core.layout import ENCRYPTED_SEGMENT_BYTES
 from collective.identity.tickets import TICKET_SECONDS
 from collective.transfer.content.routes import (
+    BUSY_DISK_SECONDS,
     CALL_TIMEOUT_SECONDS,
     COORDINATOR,
     NodeRoute,
@@ -234,12 +235,13 @@ class Holder:
         return await self._read(await self.ready(), wanted, into)
 
     async def read_verified(
-        self, id_: bytes, page_index: int, page: bytes, segment: int, *, salvage: bool = False
+        self, id_: bytes, page_index: int, page: bytes, segment: int, *, salvage: bool = False, check: bool = False
     ) -> tuple[bytes, memoryview]:
         """The hash list and one encrypted segment, compared with the chunk's id. `salvage`: also of a chunk that is set
-        aside there. Raises: Corrupt if they do not match."""
+        aside there. `check`: the holder first verifies the whole chunk. Raises: Corrupt if they do not match."""
         buffer = memoryview(bytearray(HASHES_BYTES + ENCRYPTED_SEGMENT_BYTES))
-        listed, got = await self.read(id_, page_index, page, segment, 1, buffer, hashes=True, salvage=salvage)
+        read = partial(self.read, check=True, timeout_seconds=BUSY_DISK_SECONDS) if check else self.read
+        listed, got = await read(id_, page_index, page, segment, 1, buffer, hashes=True, salvage=salvage)
         hashes, encrypted = bytes(buffer[:listed]), buffer[listed:got]
         wanted = hashes[segment * HASH_BYTES : (segment + 1) * HASH_BYTES]
         if chunk_id(hashes) != id_ or hash_segments(encrypted) != wanted:

@@ -326,15 +326,15 @@ class Examiner:
     # ------------------------------------------------------------ one question
 
     async def shows_every_chunk(self, domain: str, version: Version, at_most: int | None = None) -> bool:
-        """Whether a member returns a segment of each chunk of a version now, from its own storage; `at_most`: of so
-        many, spread over the version."""
+        """Whether a member returns a segment of each chunk of a version now, from its own storage, and finds the
+        rest of each intact; `at_most`: of so many, spread over the version."""
         layout = self.catalog.reader.layout(*version)
         count = VersionLayout(layout.size_bytes, layout.chunk_size_bytes).chunk_count
         count = min(count, at_most or count)
         holder = self._holder(domain, version)
         for indexes in by_count(range(count), ASKED_AT_ONCE):
             places = [(index + self.random.uniform(0.01, 0.99)) / count for index in indexes]
-            answers = await asyncio.gather(*(self._read(holder, Challenge(version, place)) for place in places))
+            answers = await asyncio.gather(*(self._read(holder, Challenge(version, at), check=True) for at in places))
             if any(answer is not ChallengeResult.SHOWN for answer in answers):
                 return False
         return not await self._may_have_borrowed(domain, version)
@@ -357,14 +357,14 @@ class Examiner:
     async def _ask(self, domain: str, question: Challenge) -> ChallengeResult:
         return await self._read(self._holder(domain, question.version), question)
 
-    async def _read(self, holder: Holder, question: Challenge) -> ChallengeResult:
+    async def _read(self, holder: Holder, question: Challenge, *, check: bool = False) -> ChallengeResult:
         """Read one segment with its chunk's hashes, and compare them with the chunk's id."""
         found = None
         try:
             found = await self._segment_at(holder.domain, question)
             if found is not None:  # else there is nothing to show: a hole
                 page_index, page, id_, segment = found
-                await holder.read_verified(id_, page_index, page, segment)
+                await holder.read_verified(id_, page_index, page, segment, check=check)
         except NotFound:
             return ChallengeResult.MISSING
         except Corrupt:
