@@ -486,9 +486,9 @@ async def test_small_chunks_are_checked_at_once(world: World, make_chunk: MakeCh
     world.objects.delete(next(name for name in world.names() if chunks[2].id.hex() in name))
     all_asked, fault_of = threading.Barrier(len(chunks), timeout=10), Bucket.fault_of
 
-    def together(bucket: Bucket, id_: bytes, *, trust_fresh: bool) -> str:
+    def together(bucket: Bucket, id_: bytes, size_bytes: int, *, trust_fresh: bool) -> str:
         all_asked.wait()
-        return fault_of(bucket, id_, trust_fresh=trust_fresh)
+        return fault_of(bucket, id_, size_bytes, trust_fresh=trust_fresh)
 
     with patch.object(Bucket, "fault_of", together):
         store.set_aside_broken(chunk.id for chunk in chunks)

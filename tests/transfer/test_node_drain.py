@@ -138,6 +138,32 @@ async def test_nodes_that_see_one_folder_delete_nothing(
     ].message
 
 
+async def test_a_link_to_a_chunk_file_is_no_copy_of_it(home: Home) -> None:
+    """As a deduplicating tool or a mover leaves them."""
+    files, links = await fill(home.first, 3), await fill(home.second, 3)
+    for id_, link in links.items():
+        link.unlink()
+        link.symlink_to(files[id_])
+    await home.nodes.refresh()
+    home.drain.begin("node-01")
+    for now in (0.0, math.inf):
+        await home.drain.tick(now)
+    assert [(files[id_].exists(), links[id_].exists()) for id_ in files] == [(False, True)] * 3
+
+
+@pytest.mark.parametrize("drained", ["node-01", "node-02"])
+async def test_nodes_whose_chunks_folders_are_linked_delete_nothing(home: Home, tmp_path: Path, drained: str) -> None:
+    files = await fill(home.first, 3)
+    await fill(home.second, 3)
+    (home.second.folder / "chunks").rename(tmp_path / "unused")
+    (home.second.folder / "chunks").symlink_to(home.first.folder / "chunks")
+    await home.nodes.refresh()
+    home.drain.begin(drained)
+    await home.drain.tick(0.0)
+    assert all(path.exists() for path in files.values())
+    assert "use the same folder" in home.nodes.draining[f"{drained}@{OWN}"].message
+
+
 async def test_a_long_round_frees_the_node_as_it_goes(home: Home) -> None:
     """Each portion takes a minute here; only those of the last minute wait for the next round."""
     ids = list(await fill(home.first, 3 * CHUNKS_AT_ONCE + 1))

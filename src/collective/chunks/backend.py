@@ -107,8 +107,8 @@ class Backend(Protocol):
     def open_at_once(self, id_: bytes, size_bytes: int) -> OpenFile | None:
         """The chunk's file, which the caller closes; None unless it opens without a wait for a disk or server."""
 
-    def fault_of(self, id_: bytes, *, trust_fresh: bool) -> str:
-        """For a backend that is not scrubbed: why a chunk is missing or broken, else "". With `trust_fresh`, a recently
+    def fault_of(self, id_: bytes, size_bytes: int, *, trust_fresh: bool) -> str:
+        """Why a chunk cannot be relied on, else "". A scrubbed backend does not read it. With `trust_fresh`, a recently
         written chunk is checked by its size only. Raises: Unreachable."""
 
     def set_aside(self, id_: bytes, size_bytes: int, reason: str) -> None:

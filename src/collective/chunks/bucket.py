@@ -312,7 +312,7 @@ class Bucket:
             if (chunk := self._recently_read.pop(id_, None)) is not None:
                 chunk.dropped = True
 
-    def fault_of(self, id_: bytes, *, trust_fresh: bool) -> str:
+    def fault_of(self, id_: bytes, size_bytes: int, *, trust_fresh: bool) -> str:
         """Reads the object, and once more if it seems broken."""
         if (name := self._index.find(id_)) is None:
             return ""

@@ -271,7 +271,8 @@ class Disk:
                 raise Misconfigured(f"the disk of {self.directory} {what}", "start the node again").local()
 
     def has_probe(self, name: bytes) -> bool:
-        return exists(self.directory / f"{PROBE}{name.hex()}")
+        """Also beside the real `chunks/`, which may be a link into another node's folder."""
+        return any(exists(place / f"{PROBE}{name.hex()}") for place in (self.directory, self._chunks / ".."))
 
     def leave_probe(self, name: bytes) -> bool:
         """The lock on the marker does not pass through a pool, nor through some network file systems. Each branch gets
@@ -280,9 +281,9 @@ class Disk:
         left = [_leave_probe(place, name) for place in usable if os.path.isdir(place / "chunks")]
         return any(left) or _leave_probe(self.directory, name)  # a pool is drained because one of its disks fails
 
-    def fault_of(self, id_: bytes, *, trust_fresh: bool) -> str:
-        """Always "": the scrubber checks a disk's chunks."""
-        return ""
+    def fault_of(self, id_: bytes, size_bytes: int, *, trust_fresh: bool) -> str:
+        """A link may lead to the very file that is deleted next."""
+        return "it is a symbolic link" if os.path.islink(chunk_path(self.directory, id_, size_bytes)) else ""
 
     def look(self, found: OnFound, lost: OnLost) -> list[CollectiveError]:
         if self.is_local:

@@ -340,7 +340,7 @@ class ChunkStore:
             if self.backend.is_scrubbed:
                 with contextlib.suppress(NotFound, Corrupt):
                     self.check(id_)
-            elif fault := self.backend.fault_of(id_, trust_fresh=trust_fresh):
+            if fault := self.backend.fault_of(id_, sizes[id_], trust_fresh=trust_fresh):
                 self.quarantine(id_, fault)
 
         with self._lock:
