@@ -74,6 +74,23 @@ def test_a_flipped_byte_is_found_and_made_good(federation: Federation, film: byt
 
 
 @pytest.mark.long
+def test_the_last_copy_is_checked_while_the_surplus_one_can_repair_it(
+    federation: Federation, film: bytes, tmp_path: Path
+) -> None:
+    """No member audits the owner, and its next check is a month away."""
+    alice = federation.homes["alice"]
+    wait_for(lambda: "background check: last finished" in alice.run("health", "-v").out, "the first check to end")
+    chunks = list(alice.path.glob("storage/chunks/*/*"))
+    for chunk in chunks:
+        os.truncate(chunk, 0)
+    alice.ok("datastore", "set", "/media", "--replicas", "1")
+    wait_for(lambda: all(chunk.exists() and chunk.stat().st_size for chunk in chunks), "the repair", 90)
+    federation.homes["bob"].kill()
+    alice.ok("get", "/media/film", tmp_path / "got")
+    assert (tmp_path / "got").read_bytes() == film
+
+
+@pytest.mark.long
 def test_a_check_is_started_by_a_command_and_its_end_is_shown(federation: Federation) -> None:
     alice = federation.found("alice")
     (alice.path / "node-01.checked").write_text(" 864000")

@@ -116,6 +116,7 @@ async def run_node(
         ),
         scrubber.state if store.backend.is_scrubbed else None,
         not bucket_of(settings.storage_path)[0] and await asyncio.to_thread(is_volatile, Path(settings.storage_path)),
+        scrubber.begin_soon,
     )
     server = DataServer(credentials, trust, node_handlers(service), clock=clock, observer=observer)
     try:

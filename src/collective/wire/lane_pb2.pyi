@@ -1095,6 +1095,7 @@ class NodeStatusRequest(_message.Message):
     SERVED_BYTES_FIELD_NUMBER: _builtins.int
     COPY_BYTES_PER_SECOND_FIELD_NUMBER: _builtins.int
     WALL_MILLISECONDS_FIELD_NUMBER: _builtins.int
+    BEGIN_SCRUB_FIELD_NUMBER: _builtins.int
     missing_after: _builtins.bytes
     """`missing_chunks` past this id"""
     policy_epoch: _builtins.int
@@ -1105,6 +1106,8 @@ class NodeStatusRequest(_message.Message):
     """as in PushRequest"""
     wall_milliseconds: _builtins.int
     """the coordinator's clock: no ticket ends before it says so; 0: not sent"""
+    begin_scrub: _builtins.bool
+    """the next background check is due now"""
     @_builtins.property
     def untrusted(self) -> Global___Untrusted:
         """whose connections the node is to close, and refuse from now on"""
@@ -1118,10 +1121,11 @@ class NodeStatusRequest(_message.Message):
         served_bytes: _builtins.int = ...,
         copy_bytes_per_second: _builtins.int | None = ...,
         wall_milliseconds: _builtins.int = ...,
+        begin_scrub: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_copy_bytes_per_second", b"_copy_bytes_per_second", "copy_bytes_per_second", b"copy_bytes_per_second", "untrusted", b"untrusted"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_copy_bytes_per_second", b"_copy_bytes_per_second", "copy_bytes_per_second", b"copy_bytes_per_second", "missing_after", b"missing_after", "policy_epoch", b"policy_epoch", "served_bytes", b"served_bytes", "untrusted", b"untrusted", "wall_milliseconds", b"wall_milliseconds"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_copy_bytes_per_second", b"_copy_bytes_per_second", "begin_scrub", b"begin_scrub", "copy_bytes_per_second", b"copy_bytes_per_second", "missing_after", b"missing_after", "policy_epoch", b"policy_epoch", "served_bytes", b"served_bytes", "untrusted", b"untrusted", "wall_milliseconds", b"wall_milliseconds"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__copy_bytes_per_second: _TypeAlias = _typing.Literal["copy_bytes_per_second"]  # noqa: Y015
     _WhichOneofArgType__copy_bytes_per_second: _TypeAlias = _typing.Literal["_copy_bytes_per_second", b"_copy_bytes_per_second"]  # noqa: Y015

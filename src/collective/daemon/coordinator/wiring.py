@@ -260,6 +260,7 @@ class CoordinatorServices:
             context.peer_directory.away,
             storage.copies.refusing,
             context.nodes.free_bytes_if_full,
+            context.nodes.scrub_soon,
         )
         return Maintenance(context, storage.relay.policy, placement)
 

@@ -160,6 +160,11 @@ class NodeDirectory:
             self.on_possible_loss()
         self.given_up.add(address)
 
+    def scrub_soon(self) -> None:
+        """Have the nodes begin their next background check now, or after the one under way."""
+        for node in self.all():
+            node.is_scrub_due = True
+
     def problems(self) -> dict[str, tuple[str, str]]:
         """By address: why nodes that are not in use do not work, and the remedy, where that is known."""
         troubles = {address: node.trouble for address, node in dict(self._unusable).items() if node.trouble[0]}
@@ -463,9 +468,11 @@ class NodeDirectory:
                 served_bytes=node.directly_served_bytes,
                 copy_bytes_per_second=self.uplink.bytes_per_second,
                 wall_milliseconds=int(self._wall() * 1000),
+                begin_scrub=node.is_scrub_due,
             )
             node.directly_served_bytes = 0
             reply = await self.client.call(node, NODE_STATUS, request)
+            node.is_scrub_due &= not request.begin_scrub
             self.uplink.copies.counted_bytes += reply.copied_bytes
             self.uplink.reads.counted_bytes += reply.read_bytes
             if not reply.missing_chunks:

@@ -84,6 +84,7 @@ class NodeService:
     shut_out: Callable[[lane_pb2.Untrusted], None] = lambda untrusted: None
     scrub: Callable[[], lane_pb2.ScrubState] | None = None
     is_volatile: bool = False
+    begin_scrub: Callable[[], None] = lambda: None
     served_bytes: int = 0
     received_bytes: int = 0
     _written: dict[bytes, int] = field(default_factory=lambda: BoundedMap(UPLOADS_KEPT))  # upload id -> encrypted bytes
@@ -383,6 +384,8 @@ class NodeService:
             self.shut_out(request.untrusted)
         if request.HasField("copy_bytes_per_second"):
             self._uplink.limit(request.copy_bytes_per_second)
+        if request.begin_scrub:
+            self.begin_scrub()
         self.served_bytes += request.served_bytes
         self._refuse_if_hung(Misconfigured)
         status = await asyncio.wrap_future(self._status_thread.submit(self.store.watch.timed()(self.store.status)))

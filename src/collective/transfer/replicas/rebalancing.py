@@ -63,6 +63,7 @@ class Rebalancer:
     silent: Set[str] = frozenset()  # members that gossip counts as dead now
     refusing: Callable[[], Set[str]] = frozenset  # members that take no copies, whatever their records say
     own_free_bytes: Callable[[], float] = lambda: math.inf  # larger versions cannot come here now
+    on_last_copy: Callable[[], None] = lambda: None  # a version is left to this home's nodes, which no member audits
     _left: deque[bytes] = field(default_factory=deque)  # DataStores still to be gone through
     _after: bytes = b""  # the version reached in the first of them
     _on_target: dict[bytes, object] = field(default_factory=dict)  # by DataStore: the inputs of an empty search
@@ -159,7 +160,9 @@ class Rebalancer:
                 if not is_compared or version_id in self.leaving:
                     continue
                 preferred = sorted(current.counted, key=lambda one: (one != current.writer, one in gone_lately))
-                members = [*members_to_keep(writer, version, preferred, replicas, in_step), *current.away]
+                if (kept := members_to_keep(writer, version, preferred, replicas, in_step)) == [own]:
+                    self.on_last_copy()
+                members = [*kept, *current.away]
             elif placed:
                 members = self._filled_up(store, current, replicas, gone)
             else:  # all members that it moved to were removed: repair looks for what remains of it
