@@ -11,15 +11,15 @@ from collective.chunks import CandidateNode, rank_nodes
 from collective.chunks.backend import STORE_FULL_HINT
 from collective.chunks.disk import whole_disk_error
 from collective.core.address import parse_address
-from collective.core.disk_errors import INODES_HINT
 from collective.core.errors import CollectiveError, Full, Refused, Unreachable
 from collective.core.layout import TAG_BYTES, segment_count
 from collective.core.observe import Observer
-from collective.core.sizes import format_shortfall, format_size
+from collective.core.sizes import format_shortfall
 from collective.core.tasks import end_all, is_set_within
 from collective.net.calls import HAS, NODE_STATUS
 from collective.net.endpoints import EVERYWHERE, parse_host_port
 from collective.transfer.nodes.client import HAS_PER_CALL, NodeCalls
+from collective.transfer.nodes.free_space import free_space_hint, free_together
 from collective.transfer.nodes.record import EmbeddedNode, NodeRecord
 from collective.transfer.nodes.uplink import Uplink
 from collective.transfer.peers.dialing import Dial
@@ -32,17 +32,6 @@ LATE_SECONDS = 2.0  # an upload waits so long for one node's status while anothe
 START_SECONDS = 20.0  # an upload waits so long for a node that is being started
 REGISTER_SECONDS = 10.0  # for running nodes to register with a coordinator that has started
 PROBE_SECONDS = 0.25  # for a silent node to show that it is back, while others answer; a later answer counts too
-
-
-def free_together(statuses: Iterable[lane_pb2.NodeStatusReply]) -> int:
-    """The bytes that nodes can still take: those on one file system share what is free of it. Nodes of earlier releases
-    do not report that, and count each by itself."""
-    by_disk: dict[bytes | int, int] = {}
-    for index, status in enumerate(sorted(statuses, key=lambda status: status.disk_room_bytes)):
-        disk = status.file_system or index
-        free = by_disk.get(disk, 0) + status.free_bytes
-        by_disk[disk] = min(free, status.disk_room_bytes or free)
-    return sum(by_disk.values())
 
 
 def reachable_addresses(
@@ -228,27 +217,8 @@ class NodeDirectory:
         self.when_full(needed_bytes)
         return Full(
             f"the storage of this home is full{self._except_draining()}: {format_shortfall(needed_bytes, free_bytes)}",
-            self._free_space_hint(),
+            free_space_hint(self.all(), self.draining, has_overflow=self.has_overflow()),
         )
-
-    def _free_space_hint(self) -> str:
-        usable = [node for node in self.all() if str(node.address) not in self.draining] or self.all()
-        answering = [(node, node.status) for node in usable if node.status is not None]
-        for node, status in answering:
-            if status.lacks_inodes:
-                return f"no inodes are left on the disk of {node.address.local_part}: {INODES_HINT}"
-        reserves = [status.reserve_bytes for _, status in answering]
-        stays = f" (the last {format_size(max(reserves))} of it stay free)" if any(reserves) else ""
-        names = " or ".join(node.address.local_part for node, status in answering if not status.is_read_only)
-        disk = f"the disk of {names}" if names and len(self._nodes) > 1 else "its disk"
-        hint = f"free what was removed (`collective trash empty`), make room on {disk}{stays}, raise --storage"
-        if self.has_overflow():
-            hint += ", or add a node; overflow is on and may make room within minutes (see `collective status`)"
-        else:
-            hint += ", add a node, or let old files move to other homes (`collective datastore set PATH --overflow`)"
-        if any(status.capacity_bytes < node.capacity_bytes for node, status in answering):  # the disk is the limit
-            hint += "; deleting frees no space while a btrfs or ZFS snapshot has the files"
-        return hint
 
     def _except_draining(self) -> str:
         """For errors: a node that is being emptied may well answer and have free space."""
