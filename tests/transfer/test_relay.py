@@ -184,7 +184,7 @@ async def test_a_node_that_answers_is_not_asked_again_through_its_coordinator(wo
 async def test_a_node_that_has_not_started_yet_is_waited_for(world: RelayWorld) -> None:
     """What the nodes that are there do not have may be on the one that is not: nobody is told that it is lost."""
     await world.put(world.behind, os.urandom(CHUNK))
-    world.directory._nodes.clear()  # as after a restart
+    world.directory._records.clear()  # as after a restart
     world.service.awaits_node = lambda: True
     fetcher = world.fetcher()
     with pytest.raises(Unreachable, match="has not started yet"):
@@ -416,7 +416,7 @@ async def test_the_relay_spares_a_node_that_lacks_the_version(world: RelayWorld,
         await refuse()
 
     other.answer_with({READ.number: read} | ({NODE_STATUS.number: refuse} if is_silent else {}))
-    world.directory._nodes.clear()
+    world.directory._records.clear()
     for node in (other, world.behind):
         world.register(node)
     await world.directory.refresh()
@@ -441,7 +441,7 @@ async def test_a_silent_node_holds_up_no_read_of_another(world: RelayWorld) -> N
         await asyncio.Event().wait()
 
     silent.answer_with({READ.number: hang})
-    world.directory._nodes.clear()
+    world.directory._records.clear()
     world.register(silent)
     await world.put(world.behind, content := os.urandom(CHUNK))
     fetcher, out = world.fetcher(), memoryview(bytearray(SEGMENT_BYTES))

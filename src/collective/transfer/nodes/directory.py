@@ -60,12 +60,11 @@ class NodeDirectory:
         self.client = NodeCalls(dial)
         self.uplink = Uplink()
         self._observer = observer
-        self._nodes: dict[str, NodeRecord] = {}
+        self._records: dict[str, NodeRecord] = {}  # by address; also of nodes that were given up
         self.withdrawn: set[str] = set()
         """Addresses of nodes that were revoked, until another machine registers under the name."""
         self.given_up: set[str] = set()
-        """Addresses of nodes that are not waited for any more, until they give a status again or are revoked."""
-        self._unusable: dict[str, NodeRecord] = {}  # those of them that have registered: only asked for their status
+        """Addresses of nodes that are only asked for their status, until they give one again or are revoked."""
         self.draining: dict[str, CollectiveError | None] = {}
         """Addresses of nodes that are being emptied, and why one is not. They take nothing new."""
         self.unrepaired: set[bytes] = set()
@@ -107,11 +106,9 @@ class NodeDirectory:
                 "enrol that one under its own name, at the coordinator: collective enroll token --as node-02",
             )
         endpoints = reachable_addresses(request.endpoints, own_endpoints)
-        records = self._unusable if str(address) in self.given_up else self._nodes
-        record = records.get(str(address))
-        if record is None:
+        if (record := self._records.get(str(address))) is None:
             record = NodeRecord(address, request.capacity, dict(request.labels), endpoints, places)
-            records[str(address)] = record
+            self._records[str(address)] = record
             self._observer.info("nodes.registered", node=str(address), capacity_bytes=request.capacity)
         elif record.places != places:
             record.status = None
@@ -122,18 +119,22 @@ class NodeDirectory:
         self._registered.set()
         return record
 
+    @property
+    def _in_use(self) -> dict[str, NodeRecord]:
+        return {address: node for address, node in dict(self._records).items() if address not in self.given_up}
+
     def all(self) -> list[NodeRecord]:
-        return list(self._nodes.values())
+        return list(self._in_use.values())
 
     def places_of(self, address: str) -> list[str]:
         """Where this coordinator dials a node; none unless it is registered."""
-        return self._nodes[address].places if address in self._nodes else []
+        return node.places if (node := self._in_use.get(address)) else []
 
     async def withdraw(self, address: str) -> None:
         """Stop using a node, whether it answers or not."""
         self.withdrawn.add(address)
         self.given_up.discard(address)
-        node = self._nodes.pop(address, None) or self._unusable.pop(address, None)
+        node = self._records.pop(address, None)
         if node is not None and node.probe is not None:
             node.probe.cancel()
         if node is not None and node.connection is not None:
@@ -141,13 +142,13 @@ class NodeDirectory:
 
     def give_up(self, address: str) -> None:
         """Stop waiting for a node, so that what only it has counts as lost; unless it has just come back."""
-        if (node := self._nodes.get(address)) is not None:
-            if not node.is_reported_silent:
-                return
-            self._unusable[address] = self._nodes.pop(address)
+        node = self._in_use.get(address)
+        if node is not None and not node.is_reported_silent:
+            return
+        self.given_up.add(address)
+        if node is not None:
             self._observer.warning("nodes.given_up", node=address)
             self.on_possible_loss()
-        self.given_up.add(address)
 
     def scrub_soon(self) -> None:
         """Have the nodes begin their next background check now, or after the one under way."""
@@ -156,8 +157,8 @@ class NodeDirectory:
 
     def problems(self) -> dict[str, tuple[str, str]]:
         """By address: why nodes that are not in use do not work, and the remedy, where that is known."""
-        troubles = {address: node.trouble for address, node in dict(self._unusable).items() if node.trouble[0]}
-        return troubles | self.start_problems
+        given_up = {address: node for address, node in dict(self._records).items() if address in self.given_up}
+        return {address: node.trouble for address, node in given_up.items() if node.trouble[0]} | self.start_problems
 
     async def wait_registered(self, timeout_seconds: float) -> bool:
         """True as soon as a node is registered, False after the timeout."""
@@ -182,7 +183,7 @@ class NodeDirectory:
         if not ranked:
             free = max(candidate.free_bytes for candidate in candidates) - self.promised_bytes()
             raise self._full(needed_bytes, free)
-        return self._nodes[ranked[0]]
+        return self._records[ranked[0]]
 
     def has_space(self, node: NodeRecord, needed_bytes: int) -> bool:
         """Whether a node takes so much more, by its last status."""
@@ -196,12 +197,12 @@ class NodeDirectory:
         (none, or none answers), Full (together they lack the space).
         """
         candidates = await self._candidates()
-        statuses = (self._nodes[candidate.name].writable_status for candidate in candidates)
+        statuses = (self._records[candidate.name].writable_status for candidate in candidates)
         free = free_together(filter(None, statuses)) - self.promised_bytes()
         if needed_bytes and needed_bytes > free:
             raise self._full(needed_bytes, free)
         fitting = rank_nodes(key, needed_bytes, strategy, candidates)
-        return [self._nodes[name] for name in dict.fromkeys([*fitting, *rank_nodes(key, 0, strategy, candidates)])]
+        return [self._records[name] for name in dict.fromkeys(fitting + rank_nodes(key, 0, strategy, candidates))]
 
     def free_bytes_if_full(self) -> float:
         """The size of the largest version that this home can still store, in plain bytes. Infinity unless the last
@@ -227,15 +228,15 @@ class NodeDirectory:
 
     async def _candidates(self) -> list[CandidateNode]:
         """The nodes with a fresh status; at least one is writable. Raises: Unreachable."""
-        if not self._nodes and self.given_up:
+        if not self._in_use and self.given_up:
             raise Unreachable(f"{min(self.given_up)} has been unusable for over a day", "see `collective status`")
-        if not self._nodes and self.embedded.log and not await self.wait_registered(START_SECONDS):
+        if not self._in_use and self.embedded.log and not await self.wait_registered(START_SECONDS):
             reason, hint = self.embedded.start_error()
             raise Unreachable(
                 f"this home's storage node has not started yet{reason and f': {reason}'}",
                 hint if reason else f"its log says why: {self.embedded.log}",
             )
-        if not self._nodes and not self.still_awaited():
+        if not self._in_use and not self.still_awaited():
             raise Unreachable(
                 "this home has no storage node", "start the coordinator with --storage SIZE, or a node beside it"
             )
@@ -244,9 +245,9 @@ class NodeDirectory:
         if is_unknown or self.status_age_seconds > STATUS_SECONDS:
             # shared by all callers
             await asyncio.wait([self.refresh_soon()], timeout=LATE_SECONDS if is_writable and not is_unknown else None)
-            if all(node.status is None for node in self._nodes.values()):  # a disk spins up for longer than one call
+            if all(node.status is None for node in self.all()):  # a disk spins up for longer than one call
                 await asyncio.shield(self.refresh_soon())
-        usable = {name: node for name, node in self._nodes.items() if name not in self.draining} or self._nodes
+        usable = {name: node for name, node in self._in_use.items() if name not in self.draining} or self._in_use
         candidates = [
             CandidateNode(
                 name=name,
@@ -257,7 +258,7 @@ class NodeDirectory:
             for name, node in usable.items()
         ]
         if not any(candidate.alive for candidate in candidates):
-            for node in self._nodes.values():
+            for node in self.all():
                 if node.trouble[0]:
                     raise Unreachable(*node.trouble).local()
             is_restarted = self.embedded.log and self.embedded.address not in self.draining
@@ -339,7 +340,7 @@ class NodeDirectory:
         return theirs, others - theirs
 
     def locations(self) -> list[control_pb2.NodeLocation]:
-        return [node.location() for node in self._nodes.values()]
+        return [node.location() for node in self.all()]
 
     def locations_to_read(self) -> list[control_pb2.NodeLocation]:
         """`locations`, plus the nodes that have not registered since the start: a reader must wait for those before it
@@ -351,11 +352,12 @@ class NodeDirectory:
 
     def all_read_many_layouts(self) -> bool:
         """Whether every node of this home knows tickets for several layouts."""
-        return not self.still_awaited() and all(node.reads_many_layouts for node in self._nodes.values())
+        return not self.still_awaited() and all(node.reads_many_layouts for node in self.all())
 
     def still_awaited(self) -> list[feed_pb2.NodeCard]:
         """The nodes of the member record that have not registered since the start."""
-        return [node for node in self.awaited if node.address not in self._nodes and node.address not in self.withdrawn]
+        known = self._in_use.keys() | self.withdrawn
+        return [node for node in self.awaited if node.address not in known]
 
     def descriptions(self) -> list[feed_pb2.NodeCard]:
         """The nodes as this home's member record lists them."""
@@ -366,7 +368,7 @@ class NodeDirectory:
                 labels=node.labels,
                 endpoints=node.endpoints,
             )
-            for node in self._nodes.values()
+            for node in self.all()
         ]
 
     @property
@@ -383,8 +385,7 @@ class NodeDirectory:
     async def refresh(self) -> None:
         """Ask every node for its status; a node that does not answer has none."""
         asked = asyncio.get_running_loop().time()
-        nodes = [*self.all(), *self._unusable.values()]
-        await asyncio.gather(*map(self._refresh_or_probe, nodes))  # a hung node delays no other's status
+        await asyncio.gather(*map(self._refresh_or_probe, self._records.values()))  # a hung node delays no other
         self._refreshed = asked
         is_writable = any(node.writable_status for node in self.all())
         self._unwritable_since = math.inf if is_writable else min(asked, self._unwritable_since)
@@ -403,9 +404,7 @@ class NodeDirectory:
             if node.instance_id not in (None, status.instance_id):
                 self.on_possible_loss()
             node.instance_id = status.instance_id
-            if self._unusable.pop(address := str(node.address), None):
-                self._nodes[address] = node
-                self.given_up.discard(address)
+            self.given_up.discard(str(node.address))
             if str(node.address) in self.draining:  # it has no share in what is free of its file system
                 status.capacity_bytes, status.free_bytes, status.file_system = status.used_bytes, 0, b""
             node.status, node.is_empty = status, not status.chunk_count
@@ -450,7 +449,7 @@ class NodeDirectory:
             missing.extend(reply.missing_chunks)
 
     async def close(self) -> None:
-        nodes = [*self.all(), *self._unusable.values()]
+        nodes = list(self._records.values())
         await end_all([task for task in (self._refreshing, *(node.probe for node in nodes)) if task is not None])
         for node in nodes:
             if node.connection is not None:
