@@ -240,9 +240,9 @@ def _heads_are_not_kept(patch: pytest.MonkeyPatch) -> None:
     """The entry leaves, and nothing beside the database tells that it was there."""
 
     def committed(self: FeedWriter) -> None:
-        for feed, position in self._unannounced.items():
-            self._announced[feed] = position.seq
-        self._unannounced.clear()
+        for feed, position in self._uncommitted_heads.items():
+            self._served_seq[feed] = position.seq
+        self._uncommitted_heads.clear()
 
     patch.setattr(FeedWriter, "_committed", committed)
 

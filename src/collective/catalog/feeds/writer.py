@@ -76,25 +76,27 @@ class FeedWriter:
         self.key_damage: Misconfigured | None = None  # once it is set, nothing is signed
         self.clock = clock
         self.observer = observer
-        self._log = RareEvents(observer, clock)
+        self.member_responses = rollback_check.Responses()
+
+        # Not used here: the state of functions that take the writer.
         self.choose_hosts = choose_hosts
         self.gone_members: frozenset[str] = frozenset()  # whose copies are made anew; a coordinator sets it
-        self.heads_kept = heads
-        self.head_failure: CollectiveError | None = None  # why committed entries are held back from other homes
-        self.member_responses = rollback_check.Responses()
         self.files_by_member = FileUsage()
         self.earlier_by_member = HistoryUsage()
         self.stocked_stores: set[bytes] = set()  # of which this process has put inode numbers in stock
-        self._announced: dict[bytes, int] = {}
-        self._unannounced: dict[bytes, feed_pb2.Position] = {}  # the heads that the open transaction made
-        self._unsynced_heads: dict[bytes, feed_pb2.Position] = {}  # committed, and not in the head files yet
+
+        # By feed, an own head is uncommitted, then unsynced (not in `heads_kept` yet), then served to other homes.
+        self._uncommitted_heads: dict[bytes, feed_pb2.Position] = {}
+        self._unsynced_heads: dict[bytes, feed_pb2.Position] = {}
+        self._served_seq: dict[bytes, int] = {}
         self._defers_head_sync = False
+        self.heads_kept = heads
+        self.head_failure: CollectiveError | None = None  # why committed entries are held back from other homes
+        self._log = RareEvents(observer, clock)
         self.database.after_commit.append(self._committed)
-        self.database.after_rollback.append(self._unannounced.clear)
+        self.database.after_rollback.append(self._uncommitted_heads.clear)
         finish_upgrade(self.database, self.own_domain)
-        for feed_id, position in self.reader.heads().items():
-            if self.is_own(feed_id):
-                self._announced[feed_id] = position.seq
+        self._served_seq.update({feed: head.seq for feed, head in self.reader.heads().items() if self.is_own(feed)})
         rollback_check.find_unverified(self)
         begin_contacts(self)
         self._find_unsynced_heads()
@@ -106,7 +108,7 @@ class FeedWriter:
             kept = self.heads_kept.newest(feed_id)
             if kept is None or kept.hash != position.hash:
                 self._unsynced_heads[feed_id] = position
-                self._announced[feed_id] = min(kept.seq if kept is not None else 0, position.seq)
+                self._served_seq[feed_id] = min(kept.seq if kept is not None else 0, position.seq)
 
     @contextmanager
     def heads_kept_later(self) -> Iterator[None]:
@@ -126,7 +128,7 @@ class FeedWriter:
             try:
                 for feed_id, position in list(self._unsynced_heads.items()):
                     self.heads_kept.keep(feed_id, position)
-                    self._announced[feed_id] = position.seq
+                    self._served_seq[feed_id] = position.seq
                     del self._unsynced_heads[feed_id]
                 self.head_failure = None
             except (Full, Misconfigured) as error:
@@ -140,8 +142,8 @@ class FeedWriter:
         self.heads_kept.keep(feed_id, self.reader.head(feed_id).position())
 
     def _committed(self) -> None:
-        self._unsynced_heads.update(self._unannounced)
-        self._unannounced.clear()
+        self._unsynced_heads.update(self._uncommitted_heads)
+        self._uncommitted_heads.clear()
         if not self._defers_head_sync:
             self.keep_heads()
 
@@ -220,11 +222,11 @@ class FeedWriter:
         change."""
         feed = self.reader.feed(feed_id)
         if feed is not None and not self.writes(feed.kind, feed.owner):  # another home signs the root feed now
-            self._announced.pop(feed_id, None)
+            self._served_seq.pop(feed_id, None)
             self._unsynced_heads.pop(feed_id, None)
             self.database.execute("DELETE FROM doubts WHERE feed_id = ?", feed_id)
             return
-        self._announced[feed_id] = feed.head.seq if feed else 0
+        self._served_seq[feed_id] = feed.head.seq if feed else 0
 
     def own_is_admitted(self) -> bool:
         """Whether the root feed here names this member."""
@@ -234,8 +236,7 @@ class FeedWriter:
         self, feed_id: bytes, seq: int, *, max_bytes: int = 1 << 20, max_entries: int = 1024
     ) -> list[bytes]:
         """As the reader's, but never an own entry whose head is not synced beside the database yet."""
-        limit = self._announced.get(feed_id)
-        if limit is not None:
+        if (limit := self._served_seq.get(feed_id)) is not None:
             max_entries = min(max_entries, limit - seq)
         if max_entries <= 0:
             return []
@@ -384,6 +385,6 @@ class FeedWriter:
                 store_key=store_key,
             )
             self.applier.apply(entry, is_new=True, applied=applied)
-            position = self._unannounced[feed_id] = FeedState.after(entry).position()
-            self._announced.setdefault(feed_id, 0)
+            position = self._uncommitted_heads[feed_id] = FeedState.after(entry).position()
+            self._served_seq.setdefault(feed_id, 0)
             return position
