@@ -28,14 +28,7 @@ from collective.core.observe import Observer
 from collective.core.sizes import KIB
 from collective.mount.journal import records
 from collective.mount.journal.live_records import LiveRecord, LiveRecords, read_live_records
-from collective.mount.journal.records import (
-    BaseRecord,
-    FillRecord,
-    FlushRecord,
-    Kind,
-    Record,
-    WriteRecord,
-)
+from collective.mount.journal.records import BaseRecord, FillRecord, FlushRecord, Kind, Record, WriteRecord
 from collective.mount.journal.recovery import Recovery
 from collective.mount.journal.segments import SYNC_MARK, Segment
 from collective.mount.journal.space import JournalSettings, JournalSpace
@@ -67,10 +60,10 @@ class Journal:
         self.pauses = IdleBackoff()
         """Between the ticks of write-back; the next record ends a pause."""
         self._compacting = False
-        self._unrecorded: list[int] = []  # settled in memory, written with the next record
+        # Written before the next record, in this order.
         self._held: list[Buffer] = []
-        # Kept apart from `_held`: they directly precede their settlement, and may exceed IOV_MAX unless joined.
-        self._held_rewrites: list[Buffer] = []
+        self._held_rewrites: list[Buffer] = []  # must directly precede the settlement; joined, or they may pass IOV_MAX
+        self._held_settled: list[int] = []  # seqs
         self._executor = ThreadPoolExecutor(THREADS, "journal")
         self._unfinished_blobs = 0  # large data that threads write, or whose record is still to come
         self._sync = SegmentSync(folder, self._in_thread, observer)
@@ -186,7 +179,7 @@ class Journal:
     def write_held(self) -> None:
         """When this returns, the journal has everything that was held or settled. Raises: Full, Unreachable."""
         self._sync.check()
-        if self._held or self._held_rewrites or self._unrecorded:
+        if self._held or self._held_rewrites or self._held_settled:
             self._write()
 
     def try_write_held(self) -> None:
@@ -197,12 +190,12 @@ class Journal:
     def settle(self, seqs: Iterable[int]) -> None:
         """These records no longer count, and are not recovered once the next record is written. Unknown ones are
         ignored."""
-        self._unrecorded += self._live.drop(seqs)
+        self._held_settled += self._live.drop(seqs)
         self._drop_settled()
 
     def disown(self, seqs: Iterable[int]) -> None:
         """These records stay readable until they are settled, but are not recovered once the next record is written."""
-        self._unrecorded += self._live.disown(seqs)
+        self._held_settled += self._live.disown(seqs)
 
     # ------------------------------------------------------------ reading back
 
@@ -381,7 +374,7 @@ class Journal:
     def _write(self, *parts: Buffer) -> None:
         """Append the parts, after the held records and settlements. Losing those only repeats changes."""
         # a removed file's records are disowned and then settled, and the ballast has space for each once
-        seqs = [*dict.fromkeys(self._unrecorded)]
+        seqs = [*dict.fromkeys(self._held_settled)]
         settled = records.pack_settled(seqs or [0]) if seqs or self._held_rewrites else ()  # it commits the rewrites
         segment = self._active
         try:
@@ -392,7 +385,7 @@ class Journal:
         self.pauses.end()
         self._held.clear()
         self._held_rewrites.clear()
-        self._unrecorded.clear()
+        self._held_settled.clear()
 
     def _hold(self, kind: Kind, flags: int, payload: bytes) -> int:
         self.prepare_hold(len(payload))
