@@ -565,10 +565,9 @@ class Reader:
         try:
             return self.committed_layout(store_id, version_id)
         except NotFound:
-            change = self._queued_layout(store_id, version_id)
-            if change is None:
+            if (queued := self._queued_layout(store_id, version_id)) is None:
                 raise
-            return change
+            return queued
 
     def committed_layouts(
         self, store_id: bytes, version_ids: Sequence[bytes], placed_on: str = ""

@@ -209,7 +209,8 @@ class Holder:
         salvage: bool = False,
         timeout_seconds: float = CALL_TIMEOUT_SECONDS,
     ) -> tuple[int, int]:
-        """Encrypted segments into `into`, the hash list before them when asked for: (hash bytes, all bytes)."""
+        """Read `count` encrypted segments from `first` on, after the hash list if `hashes`: (hash bytes, all bytes).
+        `page`: the one that lists the chunk. `check` and `salvage` serve `check` and `read_verified`."""
         turn = 0
         if count > SMALL_SEGMENTS:  # what is small needs no second connection
             turn, self._turn = self._turn, self._turn + 1
