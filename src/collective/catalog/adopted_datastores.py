@@ -217,7 +217,7 @@ def _lasting_grants(writer: FeedWriter, old: DataStore, now: float) -> Iterator[
         is_own = "*" not in given.subject and parse_pattern(given.subject).matches(writer.own.coordinator_address)
         if given.granted_by and parse_address(given.granted_by).domain == old.owner:
             given.granted_by = ""
-        if not (ended or is_own or given.sealed_sub_path):  # sealed: this home cannot decrypt the folder's path
+        if not (ended or is_own or given.sealed_sub_path):  # this home cannot decrypt that sub-path
             yield given
 
 

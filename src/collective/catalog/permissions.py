@@ -1,6 +1,6 @@
 """Decides whether a subject has a right at a path, by the grants in the owner's feed.
 
-A grant gives rights at its path and below. There are no deny rules; what is in doubt is refused. The owner's own
+A grant gives rights at its path and below. There are no deny rules; what no grant allows is refused. The owner's own
 components hold all rights. Only grants in the owner's own feed count, and only until they end, by the clock of
 the home that judges.
 """

@@ -164,7 +164,7 @@ def _other_ports(reach: control_pb2.CheckReachReply, listening: Sequence[feed_pb
 
 
 def _public_addresses(reach: control_pb2.CheckReachReply) -> Iterator[Check]:
-    """A `direct` address at which nobody reaches this home. Members manage without it; invites name no other."""
+    """A `direct` address that no member could reach. Members manage without it; invites name no other."""
     places = [place for answer in reach.answers for place in answer.places]
     if all(place.calls_reason for place in places) and not (reach.router_asked and reach.router_problem):
         for address in dict.fromkeys(place.endpoint.grpc for place in places if place.endpoint.type == "direct"):

@@ -138,7 +138,7 @@ def put(
             left = [source for source in batch if source not in options.removed_sources] if result is None else []
             if len(left) == len(batch) > 1:  # one by one, to find the source at fault, or the first that does not fit
                 waiting.extendleft((one,) for one in reversed(batch))
-                options.refused.clear()  # a file that had no room beside the others may fit alone
+                options.refused.clear()  # a file that did not fit beside the others may fit alone
                 continue
             if not isinstance(error, ABOUT_ONE_FILE):
                 raise

@@ -207,10 +207,10 @@ def _read(path: Path) -> bytes:
 
 @contextmanager
 def _new_file(path: Path) -> Iterator[IO[bytes]]:
-    """A private file for a reply that is given only once: room is reserved before the request is sent. It gets its name
-    when the block ends well.
+    """A private file for a reply that is given only once: its space is reserved before the request is sent. It gets its
+    name when the block ends well.
 
-    Raises: Conflict (there already), Misconfigured (no such folder, no right, no room).
+    Raises: Conflict (there already), Misconfigured (no such folder, no right, no space).
     """
     if os.path.lexists(path):
         raise Conflict(f"{path} is there already", "name another file")

@@ -1,4 +1,4 @@
-"""`mount` and `umount`; and `heir`, which the coordinator starts to send what an ended mount left."""
+"""`mount` and `umount`; and journal recovery (`heir`), which the coordinator starts after a mount has died."""
 
 import os
 from pathlib import Path

@@ -1,4 +1,4 @@
-"""`df`, `layout show`, `node list | drain | scrub | remove`, `pin`, `unpin`: where data lies, and what room is left."""
+"""`df`, `layout show`, `node list | drain | scrub | remove`, `pin`, `unpin`: where data lies, and what is free."""
 
 from collections.abc import Iterator, Sequence
 from typing import Any

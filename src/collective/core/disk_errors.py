@@ -63,7 +63,7 @@ _KINDS: dict[int, tuple[type[CollectiveError], str, str]] = {
 
 
 def disk_error(error: OSError, what: str) -> CollectiveError:
-    """An error of a disk as the kind of what helps: Full when there is no room, Misconfigured otherwise. It is local.
+    """An error of a disk as the kind of what helps: Full when there is no space, Misconfigured otherwise. It is local.
 
     `what` says what could not be done.
     """

@@ -84,7 +84,7 @@ def library_around(directory: Path) -> MountEntry | None:
 
 def is_volatile(directory: Path) -> bool:
     """Whether a folder lies in memory, like Unraid's root file system. False below $TMPDIR, by default /tmp:
-    whoever chooses that expects to lose the files."""
+    a user who chooses that expects to lose the files."""
     whole = real_directory(directory)
     if whole.is_relative_to(real_directory(Path(os.environ.get("TMPDIR") or "/tmp"))):
         return False

@@ -195,7 +195,7 @@ class DataStoreConfig(Section):
     replicas: Annotated[Count, Field(ge=0, le=16)] = 0
     """Copies of each file, in different homes. 0: the strategy's default, 2, `backup` 3."""
     cache_popular: bool = False
-    """Keep files that this home's mounts read on two days whole on its own nodes, while a fifth of their room is free.
+    """Keep files that this home's mounts read on two days whole on its own nodes, while a fifth of their space is free.
     Also for a friend's DataStore, with its `owner`."""
     cross_member: bool = True
     """Whether other homes get copies. `false`: none does, whatever `replicas` says."""

@@ -46,7 +46,7 @@ class LogFile:
         """A full disk loses lines and nothing else."""
         with self._lock, contextlib.suppress(OSError):
             opened = os.fstat(self._descriptor)
-            if opened.st_size > MOST_BYTES or not opened.st_nlink:  # or somebody has removed it
+            if opened.st_size > MOST_BYTES or not opened.st_nlink:  # or it was deleted
                 rotate_log(self._path)  # unless another process of the same log just did
                 with open_log_file(self._path) as fresh:
                     os.dup2(fresh.fileno(), self._descriptor, inheritable=self._is_stderr)

@@ -189,8 +189,8 @@ class Membership:
             return []
         fresh = {name for name in accusers if name in self.peers or name == self.own} - peer.accusers
         if peer.state is State.SUSPECT:
-            room = MAX_ACCUSERS - len(peer.accusers)
-            peer.accusers.update(sorted(fresh)[:room])
+            free_slots = MAX_ACCUSERS - len(peer.accusers)
+            peer.accusers.update(sorted(fresh)[:free_slots])
             return []
         return self._suspect(peer, sorted(fresh)[:MAX_ACCUSERS], now)
 

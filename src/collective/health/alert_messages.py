@@ -53,14 +53,14 @@ def write_alert(home: str, due: DueAlerts) -> Alert:
     count = len(due.new) + len(due.over)
     more = f" and {count - 1} more" if count > 1 else ""
     title = f"{'Over: ' if not due.new else ''}{printable(first.message)}"
-    room = MOST_TITLE_CHARACTERS - len(more)
+    most = MOST_TITLE_CHARACTERS - len(more)
     text = "\n".join(_lines(home, due))
     if len(text.encode()) > MOST_BYTES:
         cut = text.encode()[:MOST_BYTES].decode(errors="ignore")
         text = f"{cut[: cut.rfind(chr(10))]}\n… collective status shows all of them"
     return Alert(
         home=home,
-        title=(title if len(title) <= room else title[: room - 1] + "…") + more,
+        title=(title if len(title) <= most else title[: most - 1] + "…") + more,
         text=text,
         urgent=any(finding.severity == "error" for finding in due.new),
         due=due,

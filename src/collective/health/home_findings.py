@@ -18,7 +18,7 @@ from collective.transfer.nodes.record import NodeRecord
 CERTIFICATE_WARNING_SECONDS = 14 * 86400.0  # it should have been renewed when 30 days were left
 HOME_DISK_INODES = 100  # more than the coordinator's ballast frees
 HOME_DISK_SLOW_SECONDS = 5.0  # a busy disk takes a second or two
-HOME_DISK_SHARE, HOME_DISK_BYTES = 100, 100_000_000  # the lesser is little room for a database
+HOME_DISK_SHARE, HOME_DISK_BYTES = 100, 100_000_000  # the lesser is little space for a database
 
 
 def mount_findings(unserved: Mapping[str, int]) -> Iterable[Finding]:

@@ -43,7 +43,7 @@ def node_findings(
             hint if reason else f"collective logs --process node says why ({embedded_log}); it is tried again",
             "node-down",
         )
-    with_room = _with_room([node for node in nodes if str(node.address) not in draining])
+    with_space = _names_with_space([node for node in nodes if str(node.address) not in draining])
     for node in nodes:
         name = str(node.address)
         if node.status is None:
@@ -61,8 +61,8 @@ def node_findings(
             if name not in draining and not node.is_silent_to_others:  # a drain has to read it
                 mend += f"; or move its data to other disks: collective node drain {node.address.local_part}"
             yield Finding("error", f"{name} takes nothing new: {cause}", mend, "disk-read-only", name)
-        elif name not in draining and not _has_room(node):
-            yield _full_node(name, node.status, node.capacity_bytes, with_room, when_full())
+        elif name not in draining and not _has_space(node):
+            yield _full_node(name, node.status, node.capacity_bytes, with_space, when_full())
         if (obstacle := draining.get(name)) and not node.is_empty:
             mend = obstacle.hint or "it is tried again every minute"
             mend += f"; or use {node.address.local_part} again: collective node drain {node.address.local_part} --undo"
@@ -124,23 +124,23 @@ def _disk_findings(name: str, status: lane_pb2.NodeStatusReply, *, is_bucket: bo
         yield Finding("warning", f"{name} set {broken} aside", broken_mend, "chunks-broken", name)
 
 
-def _has_room(node: NodeRecord) -> bool:
+def _has_space(node: NodeRecord) -> bool:
     status = node.writable_status
     return status is not None and not status.lacks_inodes and status.free_bytes > status.capacity_bytes // FULL_SHARE
 
 
-def _with_room(nodes: Sequence[NodeRecord]) -> list[str]:
-    """The names of the nodes that have room; none if the home as a whole is nearly full."""
-    roomy = [node for node in nodes if _has_room(node)]
-    free_bytes = sum(node.status.free_bytes for node in roomy if node.status)
+def _names_with_space(nodes: Sequence[NodeRecord]) -> list[str]:
+    """The names of the nodes that have free space; none if the home as a whole is nearly full."""
+    not_full = [node for node in nodes if _has_space(node)]
+    free_bytes = sum(node.status.free_bytes for node in not_full if node.status)
     capacity_bytes = sum(node.status.capacity_bytes for node in nodes if node.status)
-    return [node.address.local_part for node in roomy] if free_bytes > capacity_bytes // FULL_SHARE else []
+    return [node.address.local_part for node in not_full] if free_bytes > capacity_bytes // FULL_SHARE else []
 
 
 def _full_node(
-    name: str, status: lane_pb2.NodeStatusReply, offered_bytes: int, with_room: Sequence[str], remedy: str
+    name: str, status: lane_pb2.NodeStatusReply, offered_bytes: int, with_space: Sequence[str], remedy: str
 ) -> Finding:
-    """A node that takes nothing more, or soon will not. `with_room`: the nodes that take new data in its place."""
+    """A node that takes nothing more, or soon will not. `with_space`: the nodes that take new data in its place."""
     if status.lacks_inodes:
         message = f"{name} takes no new files: no inodes are left on its disk, whatever space is free"
         mend = INODES_HINT
@@ -151,8 +151,8 @@ def _full_node(
         elif offered_bytes > status.capacity_bytes:
             reserve = format_size(status.reserve_bytes)
             mend += f"; its disk is smaller than --storage says, and the last {reserve} of it stay free"
-    if with_room:
-        return Finding("note", f"{message}; there is room on {' and '.join(with_room)}", "", "disk-full", name)
+    if with_space:
+        return Finding("note", f"{message}; there is room on {' and '.join(with_space)}", "", "disk-full", name)
     return Finding("warning", message, mend, "disk-full", name)
 
 

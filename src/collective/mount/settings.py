@@ -56,7 +56,7 @@ class MountSettings:
 
     kernel_read_ahead_bytes: int = 256 * KIB
     """How far the kernel asks ahead of a sequential reader, and in which requests. Larger ones cost somewhat less
-    processor time a byte, but a program that looks at a film's beginning has more fetched that nobody reads."""
+    processor time a byte, but a program that looks at a film's beginning has more fetched that it never reads."""
 
     read_only: bool = False
     """`--read-only`: nothing can be changed through this mount."""

@@ -10,7 +10,7 @@ from collections.abc import Callable, Iterator
 from collective.core.errors import CollectiveError, Misconfigured
 from collective.net.endpoints import EVERYWHERE, join_host_port
 
-OTHER_PORTS = 10  # further up is room for all ports of a second home
+OTHER_PORTS = 10  # an offset that leaves all ports of a second home free
 BACKLOG = 256
 ACCEPT_PAUSE_SECONDS = 0.1  # after an accept that failed
 

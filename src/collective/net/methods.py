@@ -122,7 +122,7 @@ _SUBMIT = Method(
     COORDINATORS,
     "WRITE, and DELETE for what others made",
     "with READ whether his expectations hold, else only of what he did himself",
-    "an entry; room up to the quotas",
+    "an entry; space up to the quotas",
     "files where he may",
 )
 
@@ -143,8 +143,8 @@ RPC: Mapping[str, Method] = {
     "Federation/OfferCopy": Method(
         COORDINATORS,
         "owning the DataStore, or having written the version for this owner",
-        "whether there is room for it",
-        "room on nodes, up to the pledge",
+        "whether there is space for it",
+        "space on nodes, up to the pledge",
     ),
     "Federation/CompleteCopy": Method(
         COORDINATORS,
@@ -204,7 +204,7 @@ RPC: Mapping[str, Method] = {
     "Control/RevokeRights": Method(OWNER, changes="grants"),
     "Control/PlanRevocation": Method(OWNER, learns="which grants a revocation would withdraw"),
     "Control/ExplainRight": Method(OWNER, learns="by which grant a member may do something"),
-    "Control/BeginUpload": Method(OWNER, "", "the DataStore's keys", "room on the nodes"),
+    "Control/BeginUpload": Method(OWNER, "", "the DataStore's keys", "space on the nodes"),
     "Control/Commit": Method(OWNER, "in other members' DataStores their grants", changes="files"),
     "Control/AwaitLevel": Method(OWNER, learns="which members hold a version"),
     "Control/ListFiles": Method(LOOKING, "", "all names that this home may read"),
@@ -277,8 +277,8 @@ COORDINATOR_DATA: Mapping[int, Method] = {
     calls.LEASE_OWN_NUMBERS.number: Method(OWN_PROGRAMS, spends="inode numbers"),
     calls.CLAIM.number: Method(OWN_PROGRAMS, changes="which journal a mount answers for"),
     calls.LEASE_DIRECTORY.number: Method(OWN_PROGRAMS, spends="the right to change a folder, which others wait for"),
-    calls.RENEW.number: Method(OWN_PROGRAMS, "", "the room that is left", "the same for longer"),
-    calls.BEGIN_UPLOAD.number: Method(OWN_PROGRAMS, "", "the DataStore's keys", "room on the nodes"),
+    calls.RENEW.number: Method(OWN_PROGRAMS, "", "the space that is left", "the same for longer"),
+    calls.BEGIN_UPLOAD.number: Method(OWN_PROGRAMS, "", "the DataStore's keys", "space on the nodes"),
     calls.AWAIT_LEVEL.number: Method(OWN_PROGRAMS, learns="which members hold a version"),
     calls.WAIT.number: Method(CallerKind.COORDINATOR, "", "the address he is seen from", "a connection"),
     calls.FORWARD.number: Method(
@@ -298,7 +298,7 @@ COORDINATOR_DATA: Mapping[int, Method] = {
 """Methods of data connections that coordinators answer."""
 
 _COORDINATOR_ONLY = Method(CallerKind.OWN_COORDINATOR)
-_WRITE = Method(ANYBODY, "an upload ticket", "", "room, up to the ticket's limit", "chunks that are not there yet")
+_WRITE = Method(ANYBODY, "an upload ticket", "", "space, up to the ticket's limit", "chunks that are not there yet")
 NODE_DATA: Mapping[int, Method] = {
     calls.PRESENT.number: _TICKET,
     calls.PRESENT_PAGE.number: _PAGE,

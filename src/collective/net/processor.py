@@ -14,7 +14,7 @@ _AES_BIT = 1 << 57  # in its first word
 
 @cache
 def lacks_aes() -> bool:
-    """Whether the processor has no instructions for AES, or OpenSSL was told not to use them. One of a kind whose
+    """Whether the processor has no instructions for AES, or a variable disables them in OpenSSL. One of a kind whose
     features are not listed counts as one that has them."""
     return _masks_aes(os.environ.get(_MASK, "")) or _is_without(
         Path("/proc/cpuinfo").read_text(encoding="ascii", errors="replace")

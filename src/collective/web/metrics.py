@@ -145,7 +145,7 @@ def _nodes(report: Report) -> Iterator[Metric]:
     yield _gauge("node_up", "1 while the storage node answers", ("node",), rows("answers"))
     yield _gauge("node_capacity_bytes", "What the storage node may hold", ("node",), rows("capacity_bytes"))
     yield _gauge("node_used_bytes", "What it holds", ("node",), rows("used_bytes"))
-    yield _gauge("node_free_bytes", "What it still has room for", ("node",), rows("free_bytes"))
+    yield _gauge("node_free_bytes", "Its free space", ("node",), rows("free_bytes"))
     yield _gauge("node_chunks", "Chunks that it holds", ("node",), rows("chunks"))
     yield _gauge("node_broken_chunks", "Chunks that its disk returned broken", ("node",), rows("quarantined"))
     yield _counter("node_disk_errors", "What its disk did not let be written or read", ("node",), rows("disk_errors"))

@@ -281,7 +281,7 @@ class OpenVersionRequest(_message.Message):
     with_pages: _builtins.bool
     """up to 8 pages of each kind inline"""
     with_content: _builtins.bool
-    """a small version's sealed bytes inline; who does not know that leaves them out"""
+    """a small version's encrypted bytes inline; earlier releases leave them out"""
     with_beginning: _builtins.bool
     """the same of a larger version's first segment"""
     is_prefetch: _builtins.bool
@@ -620,7 +620,7 @@ class OfferCopyReply(_message.Message):
 
     @_builtins.property
     def other_nodes(self) -> _containers.RepeatedCompositeFieldContainer[Global___NodeLocation]:
-        """may have chunks of it, and take those that `node` has no room for"""
+        """may have chunks of it, and take those that `node` has no space for"""
 
     def __init__(
         self,
@@ -674,7 +674,7 @@ class CompleteCopyRequest(_message.Message):
     version_id: _builtins.bytes
     @_builtins.property
     def pages(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]:
-        """public and sealed pages"""
+        """public and encrypted pages"""
 
     @_builtins.property
     def key_pages(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]: ...
@@ -1636,7 +1636,7 @@ class BeginUploadRequest(_message.Message):
     store_id: _builtins.bytes
     """instead of path and owner: a mount knows the DataStore already"""
     needed_bytes: _builtins.int
-    """sealed bytes of it that this home does not store yet; absent: all of it"""
+    """encrypted bytes of it that this home does not store yet; absent: all of it"""
     growth_bytes: _builtins.int
     """what it adds to the files that it replaces; absent: it replaces the one at path"""
     def __init__(
@@ -2069,7 +2069,7 @@ class RestoreAt(_message.Message):
     dry_run: _builtins.bool
     """nothing is changed"""
     force: _builtins.bool
-    """also if that time's tree is in doubt, or a file to be replaced is being written"""
+    """also if that time's tree is uncertain, or a file to be replaced is being written"""
     def __init__(
         self,
         *,
@@ -3230,7 +3230,7 @@ class LeaveReply(_message.Message):
 
     @_builtins.property
     def not_told(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """could not be reached; they hear it from the others"""
+        """could not be reached; the other members inform them"""
 
     def __init__(
         self,

@@ -63,7 +63,7 @@ Global___Right: _TypeAlias = Right  # noqa: Y015
 class Header(_message.Message):
     """---------------------------------------------------------------- entries
 
-    Covered by the entry's hash and, as associated data, by its sealed part. Encoded once, kept verbatim.
+    Covered by the entry's hash and, as associated data, by its encrypted part. Encoded once, kept verbatim.
     """
 
     DESCRIPTOR: _descriptor.Descriptor
@@ -97,9 +97,9 @@ class Header(_message.Message):
     public_hash: _builtins.bytes
     """BLAKE3-256 of the public part"""
     salt: _builtins.bytes
-    """32 bytes when there is a sealed part, else empty"""
+    """32 bytes when there is an encrypted part, else empty"""
     key_name: _builtins.bytes
-    """hash of the DataStore key that sealed it, else empty"""
+    """hash of the DataStore key that encrypts it, else empty"""
     def __init__(
         self,
         *,
@@ -455,7 +455,7 @@ class Deputy(_message.Message):
     WRAPPED_KEY_FIELD_NUMBER: _builtins.int
     member_domain: _builtins.str
     recipient_key: _builtins.bytes
-    """X25519 public, of the member's card"""
+    """X25519 public, of the member record"""
     wrapped_key: _builtins.bytes
     """HPKE, as in KeyWrap; the name of the key is "root" """
     def __init__(
@@ -829,7 +829,7 @@ class DataStoreDefinition(_message.Message):
     inode_prefix: _builtins.int
     """24 bits"""
     key_name: _builtins.bytes
-    """the DataStore key new entries are sealed under"""
+    """the DataStore key new entries are encrypted under"""
     deleted: _builtins.bool
     trash_seconds: _builtins.int
     """30 days in what 0.1.0 made, whatever is kept; not read"""
@@ -851,7 +851,7 @@ class DataStoreDefinition(_message.Message):
     """the first entry of that feed whose files are not; 0: unknown"""
     @_builtins.property
     def hosts(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """member domains that follow the store feed sealed"""
+        """member domains that follow the store feed without its key"""
 
     @_builtins.property
     def metadata(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]: ...
@@ -914,7 +914,7 @@ class Grant(_message.Message):
     path: _builtins.bytes
     """of the DataStore, or above several"""
     sealed_sub_path: _builtins.bytes
-    """a folder below, sealed under the DataStore key"""
+    """a folder below, encrypted under the DataStore key"""
     valid_until_milliseconds: _builtins.int
     """0: no end"""
     granted_by: _builtins.str
@@ -1357,7 +1357,7 @@ class Layout(_message.Message):
 
     @_builtins.property
     def key_pages(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]:
-        """names of the sealed pages beside them; a copy includes them"""
+        """names of the encrypted pages beside them; a copy includes them"""
 
     def __init__(
         self,
@@ -1431,9 +1431,9 @@ class SnapshotPointer(_message.Message):
     PUBLIC_VERSION_FIELD_NUMBER: _builtins.int
     SEALED_VERSION_FIELD_NUMBER: _builtins.int
     public_version: _builtins.bytes
-    """key pages sealed under a key made of the feed's id"""
+    """key pages encrypted under a key made of the feed's id"""
     sealed_version: _builtins.bytes
-    """… under the DataStore key of the entry's sealed part"""
+    """… under the DataStore key of the entry's encrypted part"""
     @_builtins.property
     def base(self) -> Global___Position:
         """what the snapshot says is what stood after this entry"""
@@ -1806,7 +1806,7 @@ class Content(_message.Message):
     version_id: _builtins.bytes
     """else the version, laid out in the public part"""
     key_name: _builtins.bytes
-    """the DataStore key the key pages are sealed under"""
+    """the DataStore key the key pages are encrypted under"""
     hole_bytes: _builtins.int
     """of a version of several chunks: those that are all zeros, and stored nowhere"""
     inline_crc32: _builtins.int

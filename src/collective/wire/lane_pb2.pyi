@@ -31,9 +31,9 @@ class _LaneMethodEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_LaneMethod
     LANE_PRESENT_PAGE: _LaneMethod.ValueType  # 2
     """show one public page of the ticket's layout; body: the page"""
     LANE_READ: _LaneMethod.ValueType  # 3
-    """sealed segments of one chunk; reply body: the hash list if asked, then the segments"""
+    """encrypted segments of one chunk; reply body: the hash list if asked, then the segments"""
     LANE_WRITE: _LaneMethod.ValueType  # 4
-    """one whole sealed chunk; body: its bytes; answered when durable"""
+    """one whole encrypted chunk; body: its bytes; answered when durable"""
     LANE_HAS: _LaneMethod.ValueType  # 5
     """which of these chunks are there"""
     LANE_PUSH: _LaneMethod.ValueType  # 6
@@ -110,7 +110,7 @@ class _LaneMethodEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_LaneMethod
     LANE_OPEN_LINE: _LaneMethod.ValueType  # 25
     """a connection to a member that waits at the called"""
     LANE_CHUNKS: _LaneMethod.ValueType  # 26
-    """own coordinator only: what is kept, by id; reply body: id and sealed size (u32) each"""
+    """own coordinator only: what is kept, by id; reply body: id and encrypted size (u32) each"""
     LANE_DELETE: _LaneMethod.ValueType  # 27
     """own coordinator only: chunks that nothing needs any more"""
     LANE_MEET: _LaneMethod.ValueType  # 28
@@ -129,9 +129,9 @@ LANE_PRESENT: LaneMethod.ValueType  # 1
 LANE_PRESENT_PAGE: LaneMethod.ValueType  # 2
 """show one public page of the ticket's layout; body: the page"""
 LANE_READ: LaneMethod.ValueType  # 3
-"""sealed segments of one chunk; reply body: the hash list if asked, then the segments"""
+"""encrypted segments of one chunk; reply body: the hash list if asked, then the segments"""
 LANE_WRITE: LaneMethod.ValueType  # 4
-"""one whole sealed chunk; body: its bytes; answered when durable"""
+"""one whole encrypted chunk; body: its bytes; answered when durable"""
 LANE_HAS: LaneMethod.ValueType  # 5
 """which of these chunks are there"""
 LANE_PUSH: LaneMethod.ValueType  # 6
@@ -208,7 +208,7 @@ LANE_CALL_BACK: LaneMethod.ValueType  # 24
 LANE_OPEN_LINE: LaneMethod.ValueType  # 25
 """a connection to a member that waits at the called"""
 LANE_CHUNKS: LaneMethod.ValueType  # 26
-"""own coordinator only: what is kept, by id; reply body: id and sealed size (u32) each"""
+"""own coordinator only: what is kept, by id; reply body: id and encrypted size (u32) each"""
 LANE_DELETE: LaneMethod.ValueType  # 27
 """own coordinator only: chunks that nothing needs any more"""
 LANE_MEET: LaneMethod.ValueType  # 28
@@ -1230,7 +1230,7 @@ class NodeStatusReply(_message.Message):
     is_read_only: _builtins.bool
     """its disk takes nothing; what it has is read"""
     last_disk_hint: _builtins.str
-    """the remedy for last_disk_error; without one, what limits the room of a pool"""
+    """the remedy for last_disk_error; without one, what limits the space of a pool"""
     disk_room_bytes: _builtins.int
     """free on its file system beyond the reserve, whatever the pledge"""
     instance_id: _builtins.bytes

@@ -104,7 +104,7 @@ class UploadScope(_message.Message):
     upload_id: _builtins.bytes
     """16 random bytes"""
     byte_limit: _builtins.int
-    """sealed bytes"""
+    """encrypted bytes"""
     everything: _builtins.bool
     """also chunks that are there, which the bearer did not send: he has to show that he has them"""
     def __init__(

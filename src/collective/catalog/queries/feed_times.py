@@ -29,7 +29,7 @@ def place_in_snapshot(reader: Reader, store: DataStore, feed: Feed, at_ns: int) 
 
 
 def place_to_show(reader: Reader, store: DataStore, at_ns: int, now_ns: float) -> tuple[int, str]:
-    """The last change up to a time, and a note for the user if in doubt. Reads all entries of the DataStore."""
+    """The last change up to a time, and a note for the user if that is uncertain. Reads the whole feed."""
     if (feed := reader.feed(store.feed_id)) is None:
         return 0, ""
     times = [wall_ns(reader, feed, seq) for seq in range(feed.dropped_seq + 1, feed.head.seq + 1)]

@@ -364,7 +364,7 @@ class Reader:
         return self.may_fetch(FederatedAddress("coord", self.own_domain), store_id, now).allowed
 
     def may_fetch(self, subject: FederatedAddress, store_id: bytes, now: float) -> Verdict:
-        """Whether a component may read a DataStore's contents. Nobody can withdraw a removed member's grant, so it
+        """Whether a component may read a DataStore's contents. A removed member cannot withdraw its grant, so that
         counts only while the adopter grants READ too, if that is this home, or a member that had DELETE."""
         verdict = self.may(subject, feed_pb2.READ, store_id, now=now)
         if not verdict.allowed or not (old := self.store(store_id)).is_orphaned:

@@ -211,8 +211,8 @@ def _left(quota: int, used: int, earlier: int, whose: str, path: str, option: st
             f" collective trash empty {address} --versions"
         )
     else:
-        room = "remove files there, or " if used else ""
-        message += f" {room}let the owner raise it: collective datastore set {address} {option}"
+        or_remove = "remove files there, or " if used else ""
+        message += f" {or_remove}let the owner raise it: collective datastore set {address} {option}"
     return QuotaLeft(left, quota, message, for_all <= 0)
 
 

@@ -171,7 +171,7 @@ def conflict_name(name: bytes, writer: str, time_ns: int, random: bytes, digits:
     mark = f" (conflict {writer.split('.')[0]} {day} {random.hex()[:digits]})".encode()
     dot = name.rfind(b".")
     stem, extension = (name[:dot], name[dot:]) if dot > 0 and len(name) - dot <= MAX_EXTENSION_BYTES else (name, b"")
-    room = MAX_NAME_BYTES - len(mark) - len(extension)
-    if len(stem) > room:
-        stem = stem[:room].decode(errors="ignore").encode() or stem[:room]
+    stem_bytes = MAX_NAME_BYTES - len(mark) - len(extension)
+    if len(stem) > stem_bytes:
+        stem = stem[:stem_bytes].decode(errors="ignore").encode() or stem[:stem_bytes]
     return stem + mark + extension

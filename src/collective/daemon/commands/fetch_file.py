@@ -121,9 +121,9 @@ def looks_partial(path: Path) -> bool:
 
 def _partial_name(target: Path, ending: str) -> Path:
     """The hidden temporary name beside `target`. A name that would be too long is shortened and gets a hash."""
-    room = MAX_NAME_BYTES - len(os.fsencode(f".{ending}"))
+    most_bytes = MAX_NAME_BYTES - len(os.fsencode(f".{ending}"))
     name = target.name
-    if len(os.fsencode(name)) > room:
+    if len(os.fsencode(name)) > most_bytes:
         ending = f"~{blake3(os.fsencode(name)).hexdigest(4)}{ending}"
         while len(os.fsencode(f".{name}{ending}")) > MAX_NAME_BYTES:
             name = name[:-1]  # whole characters: some file systems take nothing but valid UTF-8
@@ -249,6 +249,6 @@ def set_xattrs(target: int | Path, xattrs: Mapping[bytes, bytes]) -> bool:
     for name, value in xattrs.items():
         try:
             os.setxattr(target, name, value)
-        except OSError, ValueError:  # exFAT has none, ext4 has room for 4 KiB, and a member may put NUL in a name
+        except OSError, ValueError:  # exFAT has none, ext4 takes 4 KiB, and a member may put NUL in a name
             has_all = False
     return has_all

@@ -13,7 +13,7 @@ START_FILES = 8  # inodes: for SQLite's two files, sockets, and a mount
 
 
 def adjust_ballast(folder: Path) -> None:
-    """Delete the ballast of one start if the disk lacks space or inodes; create the missing files if it has room."""
+    """Delete the ballast of one start if the disk lacks space or inodes; create the missing files if it has both."""
     files = [folder / str(number) for number in range(STARTS * START_FILES)]
     with suppress(OSError):  # opening the database reports a disk that fails
         present = [file for file in files if exists(file)]

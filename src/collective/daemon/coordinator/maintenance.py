@@ -220,8 +220,8 @@ class Maintenance:
         """The free space for other members that the next member record states; None while it is unknown. A decrease is
         published only after `NO_SPACE_SECONDS`, since a restarting node is away for a moment."""
         stated = record.free_bytes if record.HasField("free_bytes") else None
-        room, _ = space_on_nodes(self._nodes.all())
-        free = max(0, min(pledge_bytes - hosted_here(self._catalog.writer), room))
+        free_on_nodes, _ = space_on_nodes(self._nodes.all())
+        free = max(0, min(pledge_bytes - hosted_here(self._catalog.writer), free_on_nodes))
         if stated is not None and pledge_bytes < record.pledge_bytes:  # that does not pass by itself
             stated = min(stated, max(0, pledge_bytes - hosted_here(self._catalog.writer)))
         if self._no_space_since is not None and pledge_bytes:

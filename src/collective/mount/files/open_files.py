@@ -158,7 +158,7 @@ class OpenFiles:
         number = self.hold(node, flags)
         handle = self.handles[number]
         opened, handle.by_root, handle.thread = handle.opened, by_root, thread
-        if opened.content is not None and not flags & os.O_TRUNC:  # else it was cut off already, and nobody reads it
+        if opened.content is not None and not flags & os.O_TRUNC:  # else it was cut off already, and has no reader
             try:
                 self.reader.check_right(opened.content.reference)
             except CollectiveError:

@@ -104,7 +104,7 @@ class Fetches:
         # copies leave one fetch to a film, which then gets each that ends until it has enough
         allowed = self._settings.parallel_fetches - (is_copy and self.beside_film(source) is not None)
         while self._ahead_count - slow_ahead < (min(allowed, BESIDE_DEMANDED) if is_waited_for else allowed):
-            # a file that nobody reads yet gets what all others leave of the line
+            # a file that no program reads yet gets what all others leave of the line
             queued_bytes = queue.size_bytes if content.readahead.proven_bytes else self._all.size_bytes - slow_bytes
             if queued_bytes + step > most_bytes:
                 break
@@ -137,7 +137,7 @@ class Fetches:
         self, content: Content, source: Source, slot: Slot, span: Span, *, ahead: bool, in_turn: bool = False
     ) -> None:
         """Start fetches for those segments of `span` in the slot's block that are neither there nor on their way.
-        `in_turn`: each waits until the line has room, as those of copies always do beside a film. Others start at once,
+        `in_turn`: each waits for spare bandwidth, as those of copies always do beside a film. Others start at once,
         since the disk cache may have them."""
         self.check_open()
         queues = self._queues(content, source, is_copy=span.is_copy)
@@ -215,7 +215,7 @@ class Fetches:
         return is_damaged
 
     async def pin(self, content: Content, index: int) -> Slot:
-        """The slot of a block, once the cache has room for it; it stays until `unpin`."""
+        """The slot of a block, once the cache has space for it; it stays until `unpin`."""
         while (slot := self._obtain(content, index, ahead=False)) is None:
             self._unpinned.clear()
             await is_set_within(self._unpinned, SLOW_SECONDS)

@@ -58,7 +58,7 @@ class TcpReport:
     `taken_seconds`: since the last acknowledgement. `quiet_seconds`: since data last arrived in order.
     `received_bytes`: received in order. `early_packets`: received out of order. `taken_packets`: our packets delivered,
     also out of order. `variation_seconds`: of the round-trip time. `awaits_acknowledgement`: of packets for which the
-    other side has room, or of repeated probes; not while bytes wait for the pacing or for a closed window."""
+    other side has space, or of repeated probes; not while bytes wait for the pacing or for a closed window."""
 
     under_way: bool = False
     taken_bytes: int = 0

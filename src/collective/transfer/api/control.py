@@ -170,7 +170,7 @@ class ControlService:
         ]
 
     def _displaced_notes(self, in_place: set[bytes], new: DataStore) -> list[str]:
-        """What an adoption has moved aside. `moved_aside` cannot foresee it: `new` takes the old one's precedence."""
+        """What an adoption has moved aside. `moved_aside` cannot predict it: `new` takes the old one's precedence."""
         reader, displaced = self.catalog.reader, in_place - self._at_own_paths()
         stores = [store for store in reader.datastores() if store.feed_id in displaced]
         notes = [_shows_as(store.owner, store.path, reader.tree.shown_path(store)) for store in stores]

@@ -153,7 +153,7 @@ class PageBackup:
         return (is_too_large or self.store.has_obsolete()) and self._compaction_pause.is_over(now)
 
     async def _compact(self, now: float) -> None:
-        """The store has all pages even if this fails, as on a disk without room for two generations."""
+        """The store has all pages even if this fails, as on a disk without space for two generations."""
         try:
             if not self.store.has_obsolete():  # a store that does not delete would only grow
                 await self._catch_up(anew=True)

@@ -129,7 +129,7 @@ class UploadService:
             readable = self.catalog.reader.active_members().keys() - silent
             if level == LEVEL_TWO and hosted_copies(self.catalog.reader, request.store_id, readable) == 0:
                 level, reason = LEVEL_LOCAL, "no second member holds the DataStore's snapshot, which a recovery needs"
-                left = 0.0 if request.unless_away else left  # perhaps no host has room
+                left = 0.0 if request.unless_away else left  # perhaps no host has space
             if level == LEVEL_TWO or request.level != LEVEL_TWO or left <= 0:
                 reply = control_pb2.AwaitLevelReply(level=level, holders=holders, reason=reason)
                 if level == LEVEL_TWO and request.more_versions:
