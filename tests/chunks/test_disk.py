@@ -11,7 +11,7 @@ from unittest.mock import Mock
 
 import pytest
 
-from collective.chunks import ChunkStore, EncryptedChunk, chunk_file, disk
+from collective.chunks import ChunkStore, EncryptedChunk, disk
 from collective.chunks.chunk_file import SLEEPS, BriefWait, Descriptors
 from collective.core.errors import Misconfigured
 
