@@ -473,7 +473,7 @@ async def test_a_drain_reads_back_only_older_objects_and_one_wrong_answer_loses_
     world.objects.put("wrong", bytes(world.objects.head(name)["size"]), use_multipart=False)
     with patch.object(Objects, "get", side_effect=[world.objects.get("wrong"), world.objects.get(name)]) as get:
         for reads in (0, 2):
-            store.set_aside_broken([chunk.id], trust_fresh=True)
+            store.set_aside_broken([chunk.id], for_drain=True)
             assert (store.has(chunk.id), get.call_count) == (True, reads)
             world.clock.advance(FRESH_SECONDS)
     await store.close()
@@ -486,9 +486,9 @@ async def test_small_chunks_are_checked_at_once(world: World, make_chunk: MakeCh
     world.objects.delete(next(name for name in world.names() if chunks[2].id.hex() in name))
     all_asked, fault_of = threading.Barrier(len(chunks), timeout=10), Bucket.fault_of
 
-    def together(bucket: Bucket, id_: bytes, size_bytes: int, *, trust_fresh: bool) -> str:
+    def together(bucket: Bucket, id_: bytes, size_bytes: int, *, for_drain: bool) -> str:
         all_asked.wait()
-        return fault_of(bucket, id_, size_bytes, trust_fresh=trust_fresh)
+        return fault_of(bucket, id_, size_bytes, for_drain=for_drain)
 
     with patch.object(Bucket, "fault_of", together):
         store.set_aside_broken(chunk.id for chunk in chunks)

@@ -198,6 +198,16 @@ async def test_a_broken_chunk_is_missing_also_when_its_reason_finds_no_room(
     assert store.missing(b"", 10) == [chunk.id]
 
 
+async def test_a_put_leaves_an_intact_chunk_that_is_a_link(store: ChunkStore, make_chunk: MakeChunk) -> None:
+    """It may be the last copy, and the disk too full for another."""
+    (chunk,) = await filled(store, make_chunk, 1)
+    path = path_of(store, chunk)
+    path.rename(store.backend.directory / "moved")
+    path.symlink_to("../../moved")
+    store.set_aside_broken([chunk.id])
+    assert store.read_hashes(chunk.id) == chunk.hashes
+
+
 async def test_the_quarantine_may_be_emptied_by_removing_its_folder(store: ChunkStore, make_chunk: MakeChunk) -> None:
     for chunk in await filled(store, make_chunk, 2):
         store.quarantine(chunk.id, "broken")

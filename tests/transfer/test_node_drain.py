@@ -645,7 +645,7 @@ async def test_a_failing_lookup_holds_up_no_other_chunk(home: Home, monkeypatch:
     home.drain.begin("node-01")
     await home.drain.tick(0.0)
 
-    def look_up(ids: list[bytes], *, trust_fresh: bool) -> None:
+    def look_up(ids: list[bytes], *, for_drain: bool) -> None:
         if bad in ids:
             raise Unreachable("InternalError")
 

@@ -107,9 +107,9 @@ class Backend(Protocol):
     def open_at_once(self, id_: bytes, size_bytes: int) -> OpenFile | None:
         """The chunk's file, which the caller closes; None unless it opens without a wait for a disk or server."""
 
-    def fault_of(self, id_: bytes, size_bytes: int, *, trust_fresh: bool) -> str:
-        """Why a chunk cannot be relied on, else "". A scrubbed backend does not read it. With `trust_fresh`, a recently
-        written chunk is checked by its size only. Raises: Unreachable."""
+    def fault_of(self, id_: bytes, size_bytes: int, *, for_drain: bool) -> str:
+        """Why a chunk cannot be relied on, else "". A scrubbed backend does not read it. With `for_drain`, a recently
+        written object is checked by its size only, and a symbolic link is a fault. Raises: Unreachable."""
 
     def set_aside(self, id_: bytes, size_bytes: int, reason: str) -> None:
         """Move a broken chunk to the quarantine, unless it is missing or UNREADABLE, or the disk is read-only."""

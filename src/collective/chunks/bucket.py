@@ -312,12 +312,12 @@ class Bucket:
             if (chunk := self._recently_read.pop(id_, None)) is not None:
                 chunk.dropped = True
 
-    def fault_of(self, id_: bytes, size_bytes: int, *, trust_fresh: bool) -> str:
+    def fault_of(self, id_: bytes, size_bytes: int, *, for_drain: bool) -> str:
         """Reads the object, and once more if it seems broken."""
         if (name := self._index.find(id_)) is None:
             return ""
         is_fresh = self._clock.monotonic() - self._written_at.get(name, -math.inf) < FRESH_SECONDS
-        if trust_fresh and is_fresh and name not in self._suspects and self._is_stored(name):
+        if for_drain and is_fresh and name not in self._suspects and self._is_stored(name):
             return ""
         listing = cache(self._list)
         return self._read_whole(name, listing) and self._confirm_fault(name, listing)

@@ -281,9 +281,10 @@ class Disk:
         left = [_leave_probe(place, name) for place in usable if os.path.isdir(place / "chunks")]
         return any(left) or _leave_probe(self.directory, name)  # a pool is drained because one of its disks fails
 
-    def fault_of(self, id_: bytes, size_bytes: int, *, trust_fresh: bool) -> str:
-        """A link may lead to the very file that is deleted next."""
-        return "it is a symbolic link" if os.path.islink(chunk_path(self.directory, id_, size_bytes)) else ""
+    def fault_of(self, id_: bytes, size_bytes: int, *, for_drain: bool) -> str:
+        """A link may lead to the very file that a drain deletes next. Otherwise it may be the last copy, and stays."""
+        is_link = for_drain and os.path.islink(chunk_path(self.directory, id_, size_bytes))
+        return "it is a symbolic link" if is_link else ""
 
     def look(self, found: OnFound, lost: OnLost) -> list[CollectiveError]:
         if self.is_local:

@@ -332,15 +332,15 @@ class ChunkStore:
         with self._reading(id_) as file:
             file.check(id_)
 
-    def set_aside_broken(self, ids: Iterable[bytes], *, trust_fresh: bool = False) -> None:
-        """`check` these chunks. `trust_fresh`: what an object store has just taken is not read back, which costs money
-        there. Raises: Full, Misconfigured, Unreachable."""
+    def set_aside_broken(self, ids: Iterable[bytes], *, for_drain: bool = False) -> None:
+        """`check` these chunks. `for_drain`: what an object store has just taken is not read back, which costs money
+        there, and symbolic links are set aside. Raises: Full, Misconfigured, Unreachable."""
 
         def examine(id_: bytes) -> None:
             if self.backend.is_scrubbed:
                 with contextlib.suppress(NotFound, Corrupt):
                     self.check(id_)
-            if fault := self.backend.fault_of(id_, sizes[id_], trust_fresh=trust_fresh):
+            if fault := self.backend.fault_of(id_, sizes[id_], for_drain=for_drain):
                 self.quarantine(id_, fault)
 
         with self._lock:

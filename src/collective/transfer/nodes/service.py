@@ -281,7 +281,7 @@ class NodeService:
             raise Refused("there are not as many sizes as chunks")
         if request.check:
             # without a ticket it is a drain, which asks for every copy that it has just made
-            await self._check(caller, request.chunk_ids, trust_fresh=not request.handle)
+            await self._check(caller, request.chunk_ids, for_drain=not request.handle)
         present = [self.store.keeps(*chunk) for chunk in itertools.zip_longest(request.chunk_ids, request.sealed_sizes)]
         senders = [self._senders.get(id_, ()) for id_ in request.chunk_ids]
         if only_sent:
@@ -299,12 +299,12 @@ class NodeService:
         reply.found_probe = bool(request.find_probe) and self.store.backend.has_probe(request.find_probe)
         reply.left_probe = bool(request.leave_probe) and self.store.backend.leave_probe(request.leave_probe)
 
-    async def _check(self, caller: DataCaller, ids: Iterable[bytes], *, trust_fresh: bool = False) -> None:
+    async def _check(self, caller: DataCaller, ids: Iterable[bytes], *, for_drain: bool = False) -> None:
         """Set aside what is broken or gone, before a program of this member relies on it and drops its own bytes."""
         if caller.peer.member_domain == self.policy.member_domain and (listed := [*filter(self.store.has, ids)]):
             self._refuse_if_hung()
             async with self.limits.reading:
-                await asyncio.to_thread(self.store.set_aside_broken, listed, trust_fresh=trust_fresh)
+                await asyncio.to_thread(self.store.set_aside_broken, listed, for_drain=for_drain)
 
     # ------------------------------------------------------------ own coordinator
 
