@@ -31,10 +31,12 @@ from collective.core.errors import Full, Unreachable
 from collective.core.layout import ChunkReference, ids_in_page
 from collective.health.lost_files import lost_file_findings
 from collective.transfer.api.pins import PinService
+from collective.transfer.content.holder import Holder
 from collective.transfer.deletion.rounds import Deletion
 from collective.transfer.nodes.chunk_guard import ChunkGuard
 from collective.transfer.replicas import rebalancing
 from collective.transfer.replicas.chunk_repair import ChunkRepair
+from collective.transfer.replicas.examiner import Examiner
 from collective.transfer.replicas.forwarding import RemoteCopies
 from collective.transfer.replicas.kept_copies import KeptCopies
 from collective.transfer.replicas.overflow import Overflow
@@ -129,6 +131,39 @@ async def test_a_copy_too_many_goes_a_week_later(world: World) -> None:
     await world.days_pass(world.bob, 9)
     assert not world.disks[CAROL].chunks
     assert set(world.disks[BOB].chunks) == world.chunks
+
+
+@pytest.mark.parametrize("others_hold", [True, False])
+async def test_the_owner_checks_its_disks_only_if_another_copy_goes(world: World, *, others_hold: bool) -> None:
+    """An overflow that is broken off withdraws copies that never arrived: nothing could be repaired from those."""
+    if not others_hold:
+        for catalog in (world.bob, world.carol):
+            holdings.lose(catalog.writer, [(world.store, version) for version in world.versions])
+    world.ask_for(1)
+    scrub = Mock()
+    await Rebalancer(world.alice, lambda *wanted: [ALICE], lambda: EVERYBODY, on_last_copy=scrub).tick(0.0)
+    assert world.placed() == {(ALICE,)}
+    assert scrub.called == others_hold
+
+
+async def test_a_holder_is_asked_to_verify_few_chunks_at_once(world: World) -> None:
+    """Each takes one of its node's threads, 8 on a Raspberry Pi, and they share its disk until the call times out."""
+    chunks = [ChunkReference(os.urandom(32), 8 << 20) for _ in range(20)]
+    (film,) = put_versions(world.alice, world.store, 1, [ALICE, BOB], chunks=chunks)
+    under_way, counts = set[bytes](), dict[bytes, int]()
+
+    async def read_verified(id_: bytes, *place: object, check: bool) -> None:
+        assert check
+        under_way.add(id_)
+        counts[id_] = len(under_way)
+        await asyncio.sleep(0)
+        under_way.remove(id_)
+
+    examiner = Examiner(world.alice, Mock(), Mock(), list, lambda *_: False)
+    with patch.object(Holder, "read_verified", staticmethod(read_verified)):
+        assert await examiner.shows_every_chunk(BOB, (world.store, film))
+    assert counts.keys() == {chunk.id for chunk in chunks}
+    assert max(counts.values()) == 2
 
 
 async def test_what_others_have_here_is_counted_each_day(world: World) -> None:

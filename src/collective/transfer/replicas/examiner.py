@@ -43,6 +43,7 @@ from collective.transfer.time_slices import by_count
 
 PROVEN_AT_ONCE = 256  # new copies: as many as arrive in one round of the sender
 ASKED_AT_ONCE = 16
+VERIFIED_AT_ONCE = 2  # whole chunks: more would take all threads of a small node, and time out on a thin line
 SAMPLED = 16  # of new copies that arrived together: a holder that lacks a quarter passes once in a hundred times
 WATCHED = 16  # a member's first copies of a DataStore are also checked for reads from other holders
 FIRST_PAUSE_SECONDS = 1.0
@@ -332,7 +333,7 @@ class Examiner:
         count = VersionLayout(layout.size_bytes, layout.chunk_size_bytes).chunk_count
         count = min(count, at_most or count)
         holder = self._holder(domain, version)
-        for indexes in by_count(range(count), ASKED_AT_ONCE):
+        for indexes in by_count(range(count), VERIFIED_AT_ONCE):
             places = [(index + self.random.uniform(0.01, 0.99)) / count for index in indexes]
             answers = await asyncio.gather(*(self._read(holder, Challenge(version, at), check=True) for at in places))
             if any(answer is not ChallengeResult.SHOWN for answer in answers):

@@ -160,7 +160,8 @@ class Rebalancer:
                 if not is_compared or version_id in self.leaving:
                     continue
                 preferred = sorted(current.counted, key=lambda one: (one != current.writer, one in gone_lately))
-                if (kept := members_to_keep(writer, version, preferred, replicas, in_step)) == [own]:
+                kept = members_to_keep(writer, version, preferred, replicas, in_step)
+                if kept == [own] and {*reader.holders(*version)} - {own}:
                     self.on_last_copy()
                 members = [*kept, *current.away]
             elif placed:
