@@ -217,7 +217,9 @@ def test_deferring_queued_changes_alters_no_answer(seed: int) -> None:
                     arguments = (ino, rng.choice(NAMES)) if asked == "lookup" else (ino,)
                     expected = answer(eager, asked, *arguments)
                     most_loaded = rng.choice([-1000, 1000])  # unload at each step, or not at all
-                    with patch.multiple(joined_tree, ROWS_PER_LOOK=1, MAX_ROWS_LOADED=most_loaded):
+                    with patch.multiple(
+                        joined_tree, ROWS_PER_LOOK=1, MAX_ROWS_LOADED=most_loaded, MAX_ROWS_DROPPED_PER_ANSWER=1000
+                    ):
                         assert answer(lazy, asked, *arguments) == expected
         assert shown(lazy, store) == shown(eager, store)
 

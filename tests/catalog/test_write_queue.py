@@ -10,7 +10,7 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
 from dataclasses import dataclass
 from pathlib import Path
-from unittest.mock import AsyncMock, Mock
+from unittest.mock import AsyncMock, Mock, create_autospec
 
 import pytest
 from support.catalogs import (
@@ -652,6 +652,25 @@ def test_a_large_queued_folder_is_not_loaded_anew_for_each_file(
     overlay = away.bob.reader.tree._overlay
     tree_of(away.bob)
     assert away.bob.reader.tree._overlay is overlay
+
+
+def test_a_path_through_several_large_folders_is_not_loaded_anew_for_each_file(
+    away: Away, long_queues: None, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    folders = [b"/media" + b"/in" * depth for depth in range(1, 5)]
+    put(away.alice, folders[-1] + b"/hers", b"")
+    away.federation.sync()
+    with away.bob.database.change():
+        paths = [b"%s/%d" % (folder, file) for folder in folders for file in range(40)]
+        for path in paths:
+            away.put(path, b"")
+    monkeypatch.setattr(joined_tree, "MAX_ROWS_LOADED", 5)
+    applied = create_autospec(QueuedStore._lay_on, side_effect=QueuedStore._lay_on)
+    monkeypatch.setattr(QueuedStore, "_lay_on", applied)
+    tree = joined_tree.JoinedTree(away.bob.reader)
+    for path in paths[-40:]:
+        tree.resolve(path)
+    assert applied.call_count < 5 * len(paths)
 
 
 def test_a_mount_leaves_no_changes_for_later(away: Away, long_queues: None) -> None:

@@ -38,6 +38,7 @@ if TYPE_CHECKING:
 
 MAX_ROWS_REAPPLIED = 32  # after each entry while one is refused: 5 ms on the event loop of a mount
 MAX_ROWS_LOADED = 10_000  # of the deferred ones, beyond what a path may need: 9 MB
+MAX_ROWS_DROPPED_PER_ANSWER = 2  # on average: the next answers may need them again, at 0.1 ms each
 _ROW = struct.Struct("q16s")  # a queued change's number, and the random part of its id
 _WITH_STORES = """
     WITH RECURSIVE stores (id) AS (
@@ -73,6 +74,7 @@ class JoinedTree:
         self._stores: dict[bytes, QueuedStore | None] = {}  # those with rows; None: not shown
         self._rows = bytearray()  # a `_ROW` for each that was read, in order
         self._most_needed = 0  # rows that were applied at once
+        self._answers = 0  # since deferred rows were last dropped; each name of a listing is one
         self._has_stale_overrides = False  # whether the overlay may still show refused or discarded changes
         self._queued: tuple[int, int, frozenset[int]] = (-1, -1, frozenset())  # `joined`, `queue`, what `_look` found
 
@@ -159,6 +161,7 @@ class JoinedTree:
             return [(name, self._with_queued(node, queued)) for name, node in page] if queued else page
         with self._lock:
             page = self._overlay_for(committed, ino).list(ino, after, limit)
+            self._answers += len(page)
             has_changed = self._apply_deferred([node.ino for _, node in page])
             return self._overlay.list(ino, after, limit) if has_changed else page
 
@@ -320,16 +323,19 @@ class JoinedTree:
                     self._read_queue(committed, counters)
                 self._overlay.refused_stores = set(self._reader.database.column(_REFUSED_STORES))
             self._checked = counters
+        self._answers += 1
         self._unload_if_large()
         self._apply_deferred([ino])
         return self._overlay
 
     def _unload_if_large(self) -> None:
         """Start a new overlay without the deferred changes. The limit leaves room for the largest folder, which would
-        else be loaded anew for each of its names."""
+        else be loaded anew for each of its names. Counting answers bounds that cost for a path through several."""
         stores = [*filter(None, self._stores.values())]
-        if sum(store.unloadable for store in stores) <= MAX_ROWS_LOADED + 2 * self._most_needed:
+        loaded = sum(store.unloadable for store in stores)
+        if not MAX_ROWS_LOADED + 2 * self._most_needed < loaded <= MAX_ROWS_DROPPED_PER_ANSWER * self._answers:
             return
+        self._answers = 0
         old, self._overlay = self._overlay, Overlay(self._overlay.base, self._queued_content)
         self._overlay.refused_stores = old.refused_stores
         with self._applying():
