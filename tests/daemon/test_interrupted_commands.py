@@ -93,6 +93,7 @@ async def test_move_keeps_a_source_whose_node_dies_during_the_commit(tmp_path: P
         Progress(0, Mock()),
         removal,
         0,
+        [],
     )
     try:
         await moving.run(list(read_tree(source, b"/media/poster", result.left_out, result.failures)))
@@ -144,7 +145,7 @@ async def test_put_goes_on_when_its_ticket_is_voided(tmp_path: Path) -> None:
     files = list(read_tree(source, b"/media/in", result.left_out, result.failures))
     try:
         store, progress = Mock(readable=False, feed_id=STORE_ID), Progress(0, advance)
-        await put._Put(control, side, store, "", put.PutOptions(), result, progress, None, 0).run(files)
+        await put._Put(control, side, store, "", put.PutOptions(), result, progress, None, 0, []).run(files)
     finally:
         await node.stop()
     assert (list(result.failures.errors), result.files) == ([], 3)
@@ -269,7 +270,7 @@ async def test_a_large_file_that_the_owners_quota_refuses_does_not_end_a_put() -
     control, side, result = Mock(call=AsyncMock(side_effect=Full("quota"))), Mock(), put.PutResult()
     side.reader.tree.resolve.return_value.size_bytes = 0
     store = Mock(feed_id=STORE_ID)
-    putting = put._Put(control, side, store, "", put.PutOptions(), result, Progress(0, Mock()), None, 0)
+    putting = put._Put(control, side, store, "", put.PutOptions(), result, Progress(0, Mock()), None, 0, [])
     await putting._commit([put.UploadedFile(Mock(source="film", size_bytes=10**9), control_pb2.PutFile(), 0)])
     assert [name for name, _ in result.failures.errors] == ["film"]
     with pytest.raises(Full):
