@@ -36,7 +36,7 @@ class NodeRecord:
     dial_lock: asyncio.Lock = field(default_factory=asyncio.Lock)
     is_empty: bool = False  # its last status counted no chunk, and no later call suggested one
     directly_served_bytes: int = 0  # relayed from its disk, and not yet in its own count
-    is_scrub_due: bool = False  # and the node was not told yet
+    is_scrub_due: bool = False  # the next request for its status has it begin one
     instance_id: bytes | None = None  # in its last status
     probe: asyncio.Task[None] | None = None  # the last request for its status while it was silent
     search_rank: float = 0.0  # lowest first: minus the time of its last hit, or the time of its last failure
