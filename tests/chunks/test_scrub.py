@@ -122,6 +122,21 @@ async def test_a_disk_is_read_once_a_month_whatever_the_restarts_and_when_its_no
     assert await rounds_after(2) == 3
 
 
+async def test_a_round_that_is_asked_for_just_before_a_stop_begins_at_the_next_start(
+    store: ChunkStore, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    (note := tmp_path / "node-01.checked").write_text(" 86400")
+
+    async def ask_and_stop(seconds: float) -> None:
+        note.unlink()
+        raise asyncio.CancelledError
+
+    monkeypatch.setattr(node, "sleep_about", ask_and_stop)
+    with pytest.raises(asyncio.CancelledError):
+        await node._scrub(monthly(store), note, ManualClock(), SILENT)
+    assert note.read_text() == " 0 0"
+
+
 async def test_chunks_of_a_disk_that_is_away_keep_their_turn(
     store: ChunkStore, check: Mock, make_chunk: MakeChunk
 ) -> None:

@@ -45,10 +45,6 @@ class Scrubber:
             finished_at=self.finished_at,
         )
 
-    def begin_soon(self) -> None:
-        """Begin the next round without a pause."""
-        self.wait_seconds = 0.0
-
     def tick(self, now: float, limit: int = 64, wall: float = 0.0) -> list[ScrubFailure]:
         """Check chunks while the allowance lasts, at most `limit` and not past the walk's end. `now` monotonic, `wall`
         in seconds since 1970.

@@ -102,6 +102,7 @@ async def run_node(
     store = await _opened(opening, settings.storage_path, partial(registration.report_problem, places))
 
     watch, scrubber = LoopWatch(clock, observer), Scrubber(store, SCRUB_BYTES_PER_SECOND, SCRUB_ROUND_SECONDS)
+    scrub_note = home.path / f"{settings.name}.checked"
     service = NodeService(
         store,
         policy,
@@ -116,7 +117,7 @@ async def run_node(
         ),
         scrubber.state if store.backend.is_scrubbed else None,
         not bucket_of(settings.storage_path)[0] and await asyncio.to_thread(is_volatile, Path(settings.storage_path)),
-        scrubber.begin_soon,
+        scrub_note.unlink,
     )
     server = DataServer(credentials, trust, node_handlers(service), clock=clock, observer=observer)
     try:
@@ -137,7 +138,7 @@ async def run_node(
             ready(f"ready: {own.address} on {host}:{port}, chunks in {settings.storage_path}")
             background = [
                 registering,
-                group.create_task(_scrub(scrubber, home.path / f"{settings.name}.checked", clock, observer)),
+                group.create_task(_scrub(scrubber, scrub_note, clock, observer)),
                 group.create_task(watch.run()),
                 group.create_task(stay_renewed(credentials, trust, home.identity, clock, observer)),
             ]
@@ -191,6 +192,8 @@ async def _scrub(scrubber: Scrubber, note: Path, clock: Clock, observer: Observe
                 await asyncio.to_thread(keep_position)
             await sleep_about(SCRUB_SECONDS)
     finally:
+        if not os.path.exists(note):  # deleted since the last portion
+            scrubber.wait_seconds = 0.0
         keep_position()
 
 

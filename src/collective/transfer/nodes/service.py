@@ -385,7 +385,8 @@ class NodeService:
         if request.HasField("copy_bytes_per_second"):
             self._uplink.limit(request.copy_bytes_per_second)
         if request.begin_scrub:
-            self.begin_scrub()
+            with suppress(OSError):  # it is due already, or the home's disk fails
+                await asyncio.to_thread(self.begin_scrub)
         self.served_bytes += request.served_bytes
         self._refuse_if_hung(Misconfigured)
         status = await asyncio.wrap_future(self._status_thread.submit(self.store.watch.timed()(self.store.status)))
