@@ -1,6 +1,7 @@
 """What is not whole any more is stated, by whoever it is missing at, and nobody counts it until it is whole again."""
 
 import os
+from functools import partial
 from unittest.mock import Mock
 
 import pytest
@@ -226,6 +227,47 @@ def test_a_statement_and_a_portion_cost_the_same_however_much_is_lost(
     assert steps[1] < 1.2 * steps[0]
     stated = alice.database.row("SELECT head_seq, followed_seq FROM holdings WHERE feed_id = ?", store)
     assert stated == (before, alice.reader.head(store).seq)
+
+
+@pytest.mark.parametrize(
+    ("name", "members", "are_lost"),
+    [("bob", [ALICE, BOB], True), ("alice", [BOB, ALICE], True), ("alice", [BOB, ALICE], False)],
+    ids=["lost at a host", "lost at the owner", "on their way to the owner"],
+)
+def test_a_statement_costs_the_same_however_many_files_of_others_are_missing(
+    federation: TestFederation, monkeypatch: pytest.MonkeyPatch, name: str, members: list[str], are_lost: bool
+) -> None:
+    for limit in ("MISSING_SEARCHED", "EXCEPTIONS_INLINE"):
+        monkeypatch.setattr(holdings, limit, 4)
+    alice, bob, costs = federation.catalogs["alice"], federation.add("bob"), []
+    home, store = federation.catalogs[name], datastores.create_datastore(alice.writer, b"/a", feed_pb2.MEDIA, 2, {})
+    for count in (10, 200):
+        versions = put_versions(alice, store.feed_id, count, members)
+        federation.sync()
+        holdings.hold(alice.writer, store.feed_id, [])  # each shows that it reads names
+        holdings.hold(bob.writer, store.feed_id, [])
+        federation.sync()
+        if are_lost:
+            holdings.hold(home.writer, store.feed_id, versions)
+            holdings.lose(home.writer, [(store.feed_id, version) for version in versions])
+        with home.database.change():
+            costs.append(steps(home, partial(holdings.hold, home.writer, store.feed_id, versions[:1])))
+    assert costs[1] < 1.2 * costs[0]
+
+
+@pytest.mark.parametrize("are_lost", [True, False], ids=["lost", "on their way"])
+def test_a_member_that_reads_no_names_learns_of_a_broken_copy_behind_many_missing_ones(
+    federation: TestFederation, monkeypatch: pytest.MonkeyPatch, are_lost: bool
+) -> None:
+    monkeypatch.setattr(holdings, "MISSING_SEARCHED", 4)
+    alice, _ = federation.catalogs["alice"], federation.add("bob")
+    store = datastores.create_datastore(alice.writer, b"/photos", feed_pb2.MEDIA, 2, {}).feed_id
+    first, *missing = put_versions(alice, store, 100, [BOB, ALICE])
+    broken, _whole = put_versions(alice, store, 2, [ALICE, BOB])
+    holdings.lose(alice.writer, [(store, one) for one in (broken, *(missing if are_lost else ()))], even_unheld=True)
+    monkeypatch.setattr(alice.writer, "publish", publish := Mock())
+    holdings.hold(alice.writer, store, [first])
+    assert publish.call_args.args[0].except_versions == [broken]
 
 
 def test_many_own_losses_hide_no_later_copy_from_a_member_that_reads_no_names(

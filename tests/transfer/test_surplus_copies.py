@@ -1050,6 +1050,27 @@ async def test_a_repair_begins_only_files_that_fit_together(world: World) -> Non
     assert [*holdings.versions_lost(world.alice.writer)] == []
 
 
+async def test_a_host_does_not_recount_its_losses_for_each_copy_that_the_owner_sends_again(world: World) -> None:
+    versions, bob = put_versions(world.alice, world.store, 10, [ALICE, BOB]), world.bob
+    world.federation.sync()
+    care = ChunkRepair(bob, Mock(), Mock(), Mock())
+
+    def count_slowly(*unused: object) -> dict[str, int]:
+        world.federation.clock.advance(1)
+        return {}
+
+    holdings.lose(bob.writer, [(world.store, version) for version in versions], even_unheld=True)
+    with patch.object(holdings, "count_lost_by_holder", side_effect=count_slowly) as count:
+        for now, version in enumerate(versions):
+            await care.tick(now)
+            holdings.hold(bob.writer, world.store, [version])
+        assert count.call_count == 1
+        await care.tick(100)
+        holdings.lose(bob.writer, [(world.store, versions[0])])
+        await care.tick(101)
+        assert count.call_count == 3, "a home that lacked nothing counts at once"
+
+
 async def test_a_file_is_checked_if_a_disk_was_replaced_during_its_repair(world: World) -> None:
     (version,) = put_versions(world.alice, world.store, 1, [ALICE, BOB])
     care = repair(world)

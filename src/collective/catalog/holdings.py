@@ -57,11 +57,16 @@ PLACED_HERE = (
 _KEPT_HERE = (
     f"({PLACED_HERE} OR EXISTS (SELECT 1 FROM held h WHERE h.feed_id = v.feed_id AND h.version_id = v.version_id))"
 )
+# A version that a third home got while the owner was full counts as lost at the owner: its writer may be gone by now.
+_COUNTS_AS_LOST = (
+    "SELECT 1 FROM placements q CROSS JOIN stated_copies s USING (feed_id, domain, version_id)"
+    " WHERE q.feed_id = m.feed_id AND q.version_id = m.version_id AND s.held = (s.domain <> ?1)"
+)
 # Lost versions that are placed on this home (?1). In own DataStores the search starts from the missing copies, which
 # are few even after overflow. In others', where all may still be missing, it starts from those stated as lost.
-_LOST_IF = (
+_LOST_HERE = (
     "(SELECT m.feed_id, m.version_id FROM datastores o CROSS JOIN missing_copies m ON m.domain = ?1"
-    " AND m.feed_id = o.feed_id WHERE o.owner = ?1 AND EXISTS ({})"
+    f" AND m.feed_id = o.feed_id WHERE o.owner = ?1 AND EXISTS ({_COUNTS_AS_LOST})"
     " UNION ALL SELECT g.feed_id, g.version_id FROM datastores o"
     " CROSS JOIN stated_copies g INDEXED BY stated_copies_lost"
     " ON g.domain = ?1 AND g.feed_id = o.feed_id AND g.held = 0 WHERE o.owner <> ?1"
@@ -70,17 +75,6 @@ _LOST_IF = (
     " CROSS JOIN versions v ON v.feed_id = l.feed_id AND v.version_id = l.version_id AND NOT v.released"
     " CROSS JOIN placements p ON p.feed_id = l.feed_id AND p.version_id = l.version_id AND p.domain = ?1"
 )
-# for each statement, on the writer thread: a tenth of the time of `_LOST_HERE` while many files wait for space
-_STATED_LOST_HERE = _LOST_IF.format(
-    "SELECT 1 FROM stated_copies s WHERE s.feed_id = m.feed_id AND s.domain = ?1 AND s.version_id = m.version_id"
-    " AND s.held = 0"
-)
-# A version that a third home got while the owner was full counts as lost at the owner: its writer may be gone by now.
-_COUNTS_AS_LOST = (
-    "SELECT 1 FROM placements q CROSS JOIN stated_copies s USING (feed_id, domain, version_id)"
-    " WHERE q.feed_id = m.feed_id AND q.version_id = m.version_id AND s.held = (s.domain <> ?1)"
-)
-_LOST_HERE = _LOST_IF.format(_COUNTS_AS_LOST)
 # the page backups' positions count too: a database that was rebuilt from a dump has lower rowids than they recorded
 _LAST_PAGE_ROW = (
     "max(ifnull((SELECT max(rowid) FROM pages), 0),"
@@ -245,10 +239,19 @@ def _is_stated(writer: FeedWriter, store_id: bytes, version: bytes) -> bool:
     return bool(writer.database.value(query, writer.own_domain, store_id, version))
 
 
-def _written_and_lost(writer: FeedWriter, store_id: bytes, limit: int = -1) -> set[bytes]:
-    """Up to `limit` versions that this home wrote, is to hold, and stated as lost."""
-    query = f"SELECT l.version_id FROM {_STATED_LOST_HERE} WHERE l.feed_id = ?2 AND v.writer = ?1 LIMIT ?3"
-    return set(writer.database.column(query, writer.own_domain, store_id, limit))
+def _written_and_lost(writer: FeedWriter, store_id: bytes, limit: int = -1, searched: int = ANY_NUMBER) -> set[bytes]:
+    """Up to `limit` versions that this home wrote, is to hold, and stated as lost. Reads the copies stated as lost or
+    the first `searched` missing ones, whichever are fewer: either may be a whole library that others wrote."""
+    here, values = "WHERE domain = ?1 AND feed_id = ?2", (writer.own_domain, store_id, searched)
+    rows = f"SELECT feed_id, version_id FROM stated_copies INDEXED BY stated_copies_lost {here} AND held = 0"
+    missing = f"ifnull((SELECT missing FROM placed_totals {here}), 0)"
+    if writer.database.has(f"{rows} LIMIT 1 OFFSET min(?3, {missing})", *values):
+        rows = f"SELECT feed_id, version_id FROM missing_copies {here} ORDER BY seq"
+    query = (
+        f"SELECT v.version_id FROM ({rows} LIMIT ?3) CROSS JOIN versions v USING (feed_id, version_id)"
+        f" WHERE v.writer = ?1 AND NOT v.released AND NOT {STATED_HERE} AND {PLACED_HERE} LIMIT ?4"
+    )
+    return set(writer.database.column(query, *values, limit))
 
 
 def _none_needs_legacy_form(writer: FeedWriter) -> bool:
@@ -265,12 +268,12 @@ def _add_legacy_form(
     If there are too many exceptions, the head is set before them, and advances as copies arrive. Versions that this
     home wrote count regardless of the head, so up to `BROKEN_NAMED` lost ones are listed as exceptions.
     """
-    broken = sorted((_written_and_lost(writer, holding.feed_id, BROKEN_NAMED + len(new)) | gone) - new)[:BROKEN_NAMED]
-    key = writer.own_domain, holding.feed_id
+    key, searched = (writer.own_domain, holding.feed_id), MISSING_SEARCHED + len(new)
     query = "SELECT seq FROM missing_copies WHERE domain = ? AND feed_id = ? ORDER BY seq LIMIT 1 OFFSET ?"
-    limit = writer.database.value(query, *key, MISSING_SEARCHED + len(new))
+    limit = writer.database.value(query, *key, searched)
     if limit is None or not _none_needs_legacy_form(writer):
-        limit = head.seq + 1
+        limit, searched = head.seq + 1, ANY_NUMBER
+    broken = (_written_and_lost(writer, holding.feed_id, BROKEN_NAMED + len(new), searched) | gone) - new
     rows = writer.database.rows(
         "SELECT m.version_id, m.seq FROM missing_copies m JOIN versions v USING (feed_id, version_id)"
         " WHERE m.domain = ? AND m.feed_id = ? AND m.seq < ? AND v.writer <> m.domain ORDER BY m.seq LIMIT ?",
@@ -285,7 +288,7 @@ def _add_legacy_form(
         holding.head.seq = limit - 1
         holding.head.hash = writer.reader.entry_hash(holding.feed_id, limit - 1) or b""  # a snapshot stands for it
         missing = [pair for pair in missing if pair[1] < limit]
-    holding.except_versions.extend(sorted({version for version, _ in missing}.union(broken)))
+    holding.except_versions.extend(sorted({version for version, _ in missing}.union(sorted(broken)[:BROKEN_NAMED])))
 
 
 # ---------------------------------------------------------------- what is to be done

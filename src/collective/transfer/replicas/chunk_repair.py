@@ -152,9 +152,10 @@ class ChunkRepair:
         if state != self._counted_at and self._count_pause.is_over(now):
             self._silent, self._queue_lengths = await asyncio.to_thread(self._count_queues, state[1])
             self._counted_at = state
-            if self._queue_lengths:
+            here = copy_totals(self.catalog.reader, "domain", domain=self.catalog.own_domain)
+            if any(copies.missing for copies in here.values()):  # the count also reads those that others will send
                 self._count_pause.begin(now, COUNT_PAUSE_FACTOR * (self.catalog.clock.monotonic() - began))
-            else:
+            if not self._queue_lengths:
                 self.reasons.clear()
                 self._passes.clear()
 
