@@ -288,6 +288,19 @@ def test_many_own_losses_hide_no_later_copy_from_a_member_that_reads_no_names(
     assert not alice.database.value(reaches_head, ALICE), "bob has shown that he reads names"
 
 
+def test_a_member_that_has_not_joined_does_not_lift_the_bound_of_a_statement(
+    federation: TestFederation, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """An unused bundle would make each statement of a recovered home read all that is still missing."""
+    monkeypatch.setattr(holdings, "MISSING_SEARCHED", 4)
+    alice, _ = federation.catalogs["alice"], federation.add("bob", sync=False)
+    store = datastores.create_datastore(alice.writer, b"/photos", feed_pb2.MEDIA, 1, {}).feed_id
+    versions = put_versions(alice, store, 10, [ALICE])
+    holdings.lose(alice.writer, [(store, version) for version in versions])
+    holdings.hold(alice.writer, store, versions[:1])
+    assert alice.database.value("SELECT head_seq < followed_seq FROM holdings WHERE domain = ?", ALICE)
+
+
 def test_a_lost_disk_writes_little_however_much_was_on_it(federation: TestFederation) -> None:
     """Every follower counts none of it. What each statement repeats for the earliest versions has an end."""
     alice, bob = federation.catalogs["alice"], federation.add("bob")

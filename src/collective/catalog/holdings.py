@@ -255,9 +255,9 @@ def _written_and_lost(writer: FeedWriter, store_id: bytes, limit: int = -1, sear
 
 
 def _none_needs_legacy_form(writer: FeedWriter) -> bool:
-    """Whether every member reads statements that list version ids."""
+    """Whether every member that has joined reads statements that list version ids."""
     naming = {writer.own_domain, *writer.database.column("SELECT domain FROM holdings WHERE by_name")}
-    return all(one.is_current or one.domain in naming for one in writer.reader.active_members().values())
+    return all(one.is_current or one.domain in naming for one in writer.reader.active_members().values() if one.record)
 
 
 def _add_legacy_form(
