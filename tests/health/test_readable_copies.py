@@ -12,6 +12,7 @@ from support.memory import tmp_path as tmp_path
 from support.reports import status_service
 
 from collective.catalog import Catalog, DataStore, datastores, holdings
+from collective.catalog.adopted_datastores import adopt_datastore
 from collective.catalog.rights import revoke
 from collective.chunks.backend import store_fault
 from collective.chunks.object_client import ObjectClient
@@ -228,6 +229,29 @@ def test_missing_copies_of_a_removed_owner_are_reported_to_its_readers(tmp_path:
     (found,) = [one for one in report["findings"] if one["kind"] == "orphan-copies-missing"]
     assert "2 files have fewer than 2 copies" in found["message"]
     assert f"collective datastore adopt /media@{BOB}" in found["mend"]
+    federation.close()
+
+
+def test_what_an_adoption_leaves_behind_lacks_no_copies_at_a_host_without_the_key(tmp_path: Path) -> None:
+    federation = TestFederation(tmp_path)
+    alice, bob, carol = (federation.add(name) for name in ("alice", "bob", "carol"))
+    store_id = datastores.create_datastore(bob.writer, b"/media", feed_pb2.MEDIA, 2, {}).feed_id
+    datastores.grant(bob.writer, b"/media", [feed_pb2.READ], "carol@media.collective")
+    versions = put_versions(bob, store_id, 2, [BOB, ALICE])
+    federation.sync()
+    holdings.hold(alice.writer, store_id, versions)
+    removal = feed_pb2.RemoveMember(member_domain=BOB)
+    alice.writer.append_root([feed_pb2.RootOperation(id=operation_id(), remove_member=removal)])
+    federation.sync()
+
+    def owners() -> list[str]:
+        report: Any = status_service(alice).document([ANSWERS], peers(carol=State.ALIVE))
+        return [store["owner"] for store in report["datastores"]]
+
+    assert owners() == [BOB]
+    list(adopt_datastore(carol.writer, carol.reader.store(store_id), b"/media", federation.clock.wall()))
+    federation.sync()
+    assert owners() == [CAROL]
     federation.close()
 
 
