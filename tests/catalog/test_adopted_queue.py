@@ -12,6 +12,7 @@ from collective.catalog.commit import outbox
 from collective.catalog.commit.adopted_queue import adopted_version, adopters_with_work, follow_adoption
 from collective.catalog.commit.batch import commit_operations
 from collective.catalog.commit.inode_numbers import add_numbers, lease_numbers, take_numbers
+from collective.catalog.commit.queued_files import QueuedLinks
 from collective.core.errors import NotFound
 from collective.mount.changes.view import LeasedNames
 from collective.transfer.writes.commit_service import CommitService
@@ -136,3 +137,21 @@ def test_a_removal_stays_shown_and_the_queue_passes_two_adoptions(world: World) 
     send(carol, carol, *carol.reader.own_datastores())
     assert not outbox.pending(carol.writer)
     assert tree.find(b"/media/new")
+
+
+def test_a_change_that_missed_the_first_of_two_adoptions_can_be_saved(world: World) -> None:
+    carol, first = world.carol, world.old
+    queue(carol, b"new")
+    world.remove_alice()
+    world.old = world.adopt(world.bob)
+    removal = feed_pb2.RemoveMember(member_domain=BOB)
+    world.erin.writer.append_root([feed_pb2.RootOperation(id=operation_id(), remove_member=removal)])
+    del world.federation.catalogs["bob"]
+    world.federation.sync()
+    world.adopt(carol)
+    follow(carol)
+    hidden = carol.reader.store(first.feed_id)
+    assert hidden.is_hidden
+    assert outbox.pending(carol.writer)
+    queued = QueuedLinks(carol.reader, hidden)
+    assert [queued.final_names(number) for number in queued.files()] == [([b"new"], False)]

@@ -3,7 +3,7 @@
 import asyncio
 from collections.abc import Iterator
 from pathlib import Path
-from unittest.mock import AsyncMock, Mock
+from unittest.mock import AsyncMock, Mock, patch
 
 import pytest
 from support.catalogs import (
@@ -377,6 +377,27 @@ async def test_the_newer_files_keep_the_path_when_the_adopter_is_removed_too(wor
     service = PurgeService(world.carol, Mock(), FEDERATION, AsyncMock(return_value=set()))
     reply = await service.purge(Mock(), control_pb2.PurgeMemberRequest(member="alice"))
     assert "its adopter was removed too" in reply.means[0]
+
+
+def test_a_second_adoption_hides_the_first_owners_datastore_again(world: World) -> None:
+    """It is outdated, and the copies of what its adopter deleted are gone."""
+    world.remove_alice()
+    first, world.old = world.old, world.adopt(world.bob)
+    removal = feed_pb2.RemoveMember(member_domain=BOB)
+    world.erin.writer.append_root([feed_pb2.RootOperation(id=operation_id(), remove_member=removal)])
+    world.federation.catalogs.pop("bob").close()
+    world.federation.sync()
+    reader = world.carol.reader
+    assert not reader.store(first.feed_id).is_hidden
+    latest = world.adopt(world.carol)
+    assert [store.feed_id for store in reader.datastores() if not store.is_hidden] == [latest.feed_id]
+    stores = reader.datastores()
+    assert [old.feed_id for old in reader.replaced_by(latest, stores)] == [world.old.feed_id, first.feed_id]
+    with patch.object(reader, "could_adopt", lambda member, store: store.feed_id != first.feed_id):
+        assert [old.feed_id for old in reader.replaced_by(latest, stores)] == [world.old.feed_id]
+    named, _ = reader.tree.datastore_at(b"/media", ALICE)
+    list(adopt_datastore(world.carol.writer, named, b"/first", world.federation.clock.wall()))
+    assert reader.tree.find(b"/first/films/list")
 
 
 def test_replaced_versions_are_released_in_slices(world: World, monkeypatch: pytest.MonkeyPatch) -> None:

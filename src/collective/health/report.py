@@ -8,8 +8,7 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Any
 
-from collective.catalog import Catalog, DataStore
-from collective.catalog.adopted_datastores import adoptable_from
+from collective.catalog import Catalog
 from collective.catalog.database.damage import recorded_damage
 from collective.catalog.key_backups import homes_with_backup
 from collective.catalog.proofs import failed_members
@@ -186,21 +185,17 @@ class StatusService:
         }
 
     def _assess(self, nodes: Sequence[NodeRecord], peers: Mapping[str, PeerState]) -> list[StoreSafety]:
-        """Every DataStore that is neither deleted nor superseded."""
+        """Every DataStore that is not deleted, except adopted ones that this home cannot read: only their earlier
+        versions are left, and no home makes copies of those."""
         is_starting = self.catalog.clock.monotonic() - self.started_at < REGISTERING_SECONDS
         awaited = unregistered_nodes(self.catalog.reader, self.nodes) if is_starting else set()
         stores, reach = self.catalog.reader.datastores(), reach_of(self.catalog.reader, nodes, peers, awaited)
         self.catalog.file_counts.forget(store.feed_id for store in stores)
         left = {domain for domain, peer in peers.items() if peer.state is State.LEFT}
-        shown = (store for store in stores if not store.is_deleted and not self._is_superseded(store))
+        adopted = (old for new in stores if new.adopted_whole for old in self.catalog.reader.replaced_by(new, stores))
+        left_out = {old.feed_id for old in adopted if not old.readable}
+        shown = (store for store in stores if not store.is_deleted and store.feed_id not in left_out)
         return [assess(self.catalog, store, reach, self.history, left) for store in shown]
-
-    def _is_superseded(self, store: DataStore) -> bool:
-        """Whether a DataStore that this home cannot read was adopted. Only its earlier versions are left, and no home
-        makes copies of those."""
-        if store.readable or not store.is_orphaned:
-            return False
-        return all(one.feed_id != store.feed_id for one in adoptable_from(self.catalog.writer, store.owner))
 
     def _asleep(self, nodes: Sequence[NodeRecord], of_others: Mapping[str, Sequence[str]]) -> frozenset[str]:
         """The machines whose absence is expected: those in `sleepers`, the silent nodes of such members, and each home

@@ -239,7 +239,8 @@ class Reader:
 
     def _with_adopted(self, stores: list[DataStore]) -> list[DataStore]:
         """Reorder the list: a complete adoption that is readable here replaces the removed member's DataStore, which is
-        hidden. If the adopter was removed too, its DataStore hides nothing, but comes first and so keeps the path."""
+        hidden with those before it. If the adopter was removed too, its DataStore hides nothing until it is adopted in
+        turn, but comes first and so keeps the path."""
         for adopted in [store for store in stores if store.adopted_whole and store.readable]:
             old = next((store for store in stores[: stores.index(adopted)] if store.feed_id == adopted.adopts), None)
             if old and {old.owner, adopted.owner} <= self.removed_members() and self._was_granted(adopted.owner, old):
@@ -249,12 +250,23 @@ class Reader:
             if store.is_being_adopted and store.owner != self.own_domain:
                 stores[at] = replace(store, is_hidden=True)
         for adopted in [store for store in stores if store.adopted_whole and store.readable]:
-            old = next((store for store in stores if store.feed_id == adopted.adopts), None)
-            if old and self.could_adopt(adopted.owner, old):
+            if replaced := self.replaced_by(adopted, stores):
                 stores.remove(adopted)
-                stores[stores.index(old)] = adopted
-                stores.append(replace(old, is_hidden=True))
+                stores.insert(stores.index(replaced[0]), adopted)
+                for old in replaced:
+                    stores.remove(old)
+                    stores.append(replace(old, is_hidden=True))
         return stores
+
+    def replaced_by(self, successor: DataStore, stores: Iterable[DataStore]) -> list[DataStore]:
+        """The DataStore that a complete adoption replaces, then the one that this had replaced, and so on; as far as
+        the successor's owner could have adopted each itself."""
+        left, found, newer = {store.feed_id: store for store in stores}, [], successor
+        while newer.adopted_whole and (old := left.pop(newer.adopts, None)):
+            if not (self.could_adopt(successor.owner, old) and self._was_granted(newer.owner, old)):
+                break
+            found.append(newer := old)
+        return found
 
     def could_adopt(self, member: str, store: DataStore, right: int = feed_pb2.READ) -> bool:
         """Whether an active member has a right in a removed member's DataStore. Expired grants count, so that the

@@ -24,6 +24,7 @@ from functools import partial
 from google.protobuf.message import Message
 
 from collective.catalog import DataStore
+from collective.catalog.commit.adopted_queue import replacement_of
 from collective.core.backoff import Backoff
 from collective.core.clock import Clock
 from collective.core.errors import CollectiveError, MissingChunks, Refused, Unreachable
@@ -221,7 +222,7 @@ class CoordinatorClient:
         return self._may(feed_pb2.DELETE, store, path)
 
     def _may(self, right: int, store: DataStore, path: bytes | None) -> bool:
-        if store.is_orphaned and not store.is_hidden:  # once it is adopted, files that are still open go to the adopter
+        if store.is_orphaned and not replacement_of(self._side.reader, store.feed_id):  # open files go to the adopter
             return False
         own = self._side.credentials.identity.address
         return self._side.reader.may(own, right, store.feed_id, path, now=self._clock.wall()).allowed
