@@ -11,13 +11,13 @@ from support.catalogs import FEDERATION, commit_path, operation_id, put, put_ver
 from support.memory import tmp_path as tmp_path
 
 from collective.catalog import Catalog, datastores, holdings, late_files
-from collective.catalog.adopted_datastores import adopt_datastore
+from collective.catalog.adopted_datastores import adopt_datastore, release_replaced
 from collective.catalog.commit import outbox
 from collective.catalog.commit.inode_numbers import add_numbers, lease_numbers
 from collective.catalog.deleted_datastores import delete_datastore
 from collective.catalog.late_files import adopt_late_files, late_folder_name
 from collective.catalog.purge import awaited_adopter, purge
-from collective.catalog.retention import release
+from collective.catalog.retention import pins, release
 from collective.catalog.rights import revoke
 from collective.core.errors import Conflict, Refused
 from collective.health.orphaned_datastores import late_file_findings
@@ -42,6 +42,15 @@ class LateWorld(World):
         self.federation.catalogs |= self.off
         self.federation.sync()
         self.old = self.bob.reader.store(self.old.feed_id)
+
+    def pass_on_to_carol(self) -> None:
+        """bob is removed too, and carol adopts his DataStore."""
+        removal = feed_pb2.RemoveMember(member_domain=BOB)
+        self.erin.writer.append_root([feed_pb2.RootOperation(id=operation_id(), remove_member=removal)])
+        del self.federation.catalogs["bob"]
+        self.federation.sync()
+        self.old = self.new
+        self.new = self.adopt(self.carol)
 
     async def follow_hint(self) -> str:
         """Run the command that bob's status names; its first note."""
@@ -198,6 +207,48 @@ async def test_adopting_again_without_the_former_owner_names_the_command_that_wo
     with pytest.raises(Refused) as refused:
         await ControlService(world.bob, Mock()).adopt_datastore(Mock(), request)
     assert refused.value.hint.endswith(f"collective datastore adopt /media@{ALICE}")
+
+
+@pytest.mark.parametrize("answer", ["adopt", "purge"])
+async def test_late_files_that_a_removed_adopter_never_took_are_reported_to_the_next(world, answer) -> None:
+    put(world.alice, b"/media/note", b"late")
+    world.adopt_without()
+    world.come_back()
+    world.pass_on_to_carol()
+    (finding,) = late_file_findings(world.carol.writer)
+    assert f"adopt /media@{ALICE} NEW_PATH" in finding.mend
+    if answer == "adopt":
+        request = control_pb2.AdoptDataStoreRequest(path=b"/media", owner=ALICE, new_path=b"/first")
+        await ControlService(world.carol, Mock()).adopt_datastore(Mock(), request)
+        assert read(world.carol, b"/first/note") == b"late"
+    else:
+        list(purge(world.carol.writer, ALICE, ()))
+    assert not list(late_file_findings(world.carol.writer))
+
+
+def test_a_pin_that_missed_the_first_of_two_adoptions_moves_to_the_second(world) -> None:
+    pins.pin(world.carol.writer, world.carol.reader.tree.resolve(b"/media/films"))
+    world.adopt_without()
+    world.come_back()
+    world.pass_on_to_carol()
+    list(release_replaced(world.carol.writer))
+    assert [(one.store.owner, one.path) for one in pins.pinned(world.carol.writer)] == [(CAROL, b"/media/films")]
+    assert not list(late_file_findings(world.carol.writer))
+
+
+async def test_after_two_adoptions_only_its_address_names_the_first_owners_datastore(world) -> None:
+    datastores.grant(world.alice.writer, b"/media", [feed_pb2.READ], f"dave@{FEDERATION}")
+    world.federation.sync()
+    world.adopt_without()
+    world.come_back()
+    world.pass_on_to_carol()
+    request = control_pb2.AdoptDataStoreRequest(path=b"/media")
+    with pytest.raises(Refused, match=r"carol@\S+ is a member"):
+        await ControlService(world.dave, Mock()).adopt_datastore(Mock(), request)
+    request.owner = ALICE
+    with pytest.raises(Conflict) as taken:
+        await ControlService(world.carol, Mock()).adopt_datastore(Mock(), request)
+    assert taken.value.hint.endswith(f"adopt /media@{ALICE} NEW_PATH")
 
 
 def remove(home: Catalog, path: bytes) -> None:

@@ -82,10 +82,11 @@ def adoptable_from(writer: FeedWriter, owner: str) -> list[DataStore]:
     reader = writer.reader
     stores = [store for store in reader.datastores() if store.owner == owner and store.path == store.path_before]
     successors = [store for store in reader.datastores() if store.adopted_whole]
+    replaced = {old.feed_id for new in successors for old in reader.replaced_by(new, reader.datastores())}
     return [
         old
         for old in stores
-        if not old.is_being_adopted
+        if not (old.is_being_adopted or old.feed_id in replaced)
         and not any(
             successor.adopts == old.feed_id and _may_have_adopted(writer, successor, old) for successor in successors
         )
@@ -114,8 +115,8 @@ def release_replaced(writer: FeedWriter) -> Iterator[None]:
     for successor in writer.reader.datastores():
         if not successor.adopted_whole or (old := writer.reader.find_store(successor.adopts)) is None:
             continue
-        if old.is_hidden and successor.readable and writer.reader.could_adopt(successor.owner, old):
-            writer.database.move_marks(old.store_number, successor.store_number)  # inodes keep their numbers
+        for hidden in writer.reader.replaced_by(successor, writer.reader.datastores()) if successor.readable else ():
+            writer.database.move_marks(hidden.store_number, successor.store_number)  # inodes keep their numbers
         if writer.reader.could_adopt(successor.owner, old, feed_pb2.DELETE):
             for rows in writer.database.batches(
                 "SELECT version_id FROM versions v WHERE feed_id = ?1 AND version_id > ?3 AND NOT EXISTS (SELECT 1"
@@ -156,9 +157,10 @@ def _begin(writer: FeedWriter, old: DataStore, path: bytes, now: float) -> DataS
     _check_may_adopt(writer, old, now)
     check_datastore_path(path)
     if any(store.path == path for store in writer.reader.own_datastores()):
+        address = quote(f"{path_text(old.path)}@{old.owner}")
         raise Conflict(
             f"{path_text(path)} is a DataStore of yours already",
-            f"choose another path for it: collective datastore adopt {quote(path_text(old.path))} NEW_PATH",
+            f"choose another path for it: collective datastore adopt {address} NEW_PATH",
         )
     check_free(writer, path, may_move=True)
     whole = [one for one in _lasting_grants(writer, old, now) if len(one.path) <= len(old.path)]

@@ -6,6 +6,7 @@ stolen home signed must replace nothing.
 
 from collections.abc import Iterator
 from dataclasses import dataclass, field
+from itertools import pairwise
 
 from collective.catalog.adopted_datastores import (
     NAMES_AT_ONCE,
@@ -48,6 +49,16 @@ def own_outdated_adoption(writer: FeedWriter, old: DataStore) -> DataStore | Non
     """This home's adoption of a DataStore, if `adopt_late_files` has work."""
     own = (new for new in adoptions_of(writer, old) if new.owner == writer.own_domain and old.readable)
     return next((new for new in own if lacks_late_entries(writer.reader, new)), None)
+
+
+def missed_by_earlier_adopters(writer: FeedWriter, new: DataStore) -> Iterator[DataStore]:
+    """The DataStores that `new` hides although they have late entries, which a removed adopter never took. Not those
+    that were adopted again, or purged here."""
+    reader = writer.reader
+    for newer, old in pairwise(reader.replaced_by(new, reader.datastores())):
+        is_late = 0 < newer.first_late_seq <= reader.head(old.feed_id).seq
+        if is_late and not (adoptions_of(writer, old) or reader.is_purged(old.owner)):
+            yield old
 
 
 def late_folder_name(old: DataStore, new: DataStore) -> bytes:

@@ -5,7 +5,7 @@ from shlex import quote
 
 from collective.catalog.feeds.missing_snapshots import lacks_snapshot
 from collective.catalog.feeds.writer import FeedWriter
-from collective.catalog.late_files import own_outdated_adoption
+from collective.catalog.late_files import missed_by_earlier_adopters, own_outdated_adoption
 from collective.catalog.models import path_text
 from collective.catalog.queries.reader import Reader
 from collective.core.address import member_identity
@@ -39,4 +39,15 @@ def late_file_findings(writer: FeedWriter) -> Iterator[Finding]:
                 f"collective datastore adopt {quote(address)} puts their files into a new folder there",
                 "late-files",
                 path,
+            )
+    for new in (store for store in writer.reader.own_datastores() if not store.is_deleted):
+        for old in missed_by_earlier_adopters(writer, new):
+            address, whose = f"{path_text(old.path)}@{old.owner}", member_identity(old.owner)
+            yield Finding(
+                "warning",
+                f"{path_text(new.path)} lacks changes by {whose} that its earlier adopter never took",
+                f"collective datastore adopt {quote(address)} NEW_PATH shows the DataStore as that member left it; or"
+                f" give it up here: collective federation purge {whose}",
+                "late-files",
+                address,
             )
