@@ -4,7 +4,7 @@ import os
 from unittest.mock import AsyncMock, MagicMock
 
 import pytest
-from catalog.test_adopting import ALICE, BOB, EVERY_RIGHT, World
+from catalog.test_adopting import ALICE, EVERY_RIGHT, World
 from support.catalogs import FEDERATION, operation_id, plan_path
 
 from collective.catalog import datastores
@@ -128,10 +128,7 @@ def test_a_removal_stays_shown_and_the_queue_passes_two_adoptions(world: World) 
     world.remove_alice()
     world.old = world.adopt(world.bob)
     follow(carol)
-    removal = feed_pb2.RemoveMember(member_domain=BOB)
-    world.erin.writer.append_root([feed_pb2.RootOperation(id=operation_id(), remove_member=removal)])
-    del world.federation.catalogs["bob"]
-    world.federation.sync()
+    world.remove_bob()
     world.adopt(carol)
     follow(carol)
     send(carol, carol, *carol.reader.own_datastores())
@@ -144,10 +141,7 @@ def test_a_change_that_missed_the_first_of_two_adoptions_can_be_saved(world: Wor
     queue(carol, b"new")
     world.remove_alice()
     world.old = world.adopt(world.bob)
-    removal = feed_pb2.RemoveMember(member_domain=BOB)
-    world.erin.writer.append_root([feed_pb2.RootOperation(id=operation_id(), remove_member=removal)])
-    del world.federation.catalogs["bob"]
-    world.federation.sync()
+    world.remove_bob()
     world.adopt(carol)
     follow(carol)
     hidden = carol.reader.store(first.feed_id)

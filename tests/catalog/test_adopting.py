@@ -71,6 +71,12 @@ class World:
         self.alice = self.federation.catalogs.pop("alice")
         self.federation.sync()
 
+    def remove_bob(self) -> None:
+        removal = feed_pb2.RemoveMember(member_domain=BOB)
+        self.erin.writer.append_root([feed_pb2.RootOperation(id=operation_id(), remove_member=removal)])
+        self.federation.catalogs.pop("bob").close()
+        self.federation.sync()
+
     def adopt(self, catalog: Catalog, path: bytes = b"/media") -> DataStore:
         for _ in adopt_datastore(
             catalog.writer, catalog.reader.store(self.old.feed_id), path, self.federation.clock.wall()
@@ -368,10 +374,7 @@ async def test_the_newer_files_keep_the_path_when_the_adopter_is_removed_too(wor
     world.adopt(world.bob)
     put(world.bob, b"/media/new")
     world.federation.sync()
-    removal = feed_pb2.RemoveMember(member_domain=BOB)
-    world.erin.writer.append_root([feed_pb2.RootOperation(id=operation_id(), remove_member=removal)])
-    world.federation.catalogs.pop("bob").close()
-    world.federation.sync()
+    world.remove_bob()
     assert world.carol.reader.tree.find(b"/media/new")
     assert world.carol.reader.tree.find(b"/media/films/list", ALICE)
     service = PurgeService(world.carol, Mock(), FEDERATION, AsyncMock(return_value=set()))
@@ -383,10 +386,7 @@ def test_a_second_adoption_hides_the_first_owners_datastore_again(world: World) 
     """It is outdated, and the copies of what its adopter deleted are gone."""
     world.remove_alice()
     first, world.old = world.old, world.adopt(world.bob)
-    removal = feed_pb2.RemoveMember(member_domain=BOB)
-    world.erin.writer.append_root([feed_pb2.RootOperation(id=operation_id(), remove_member=removal)])
-    world.federation.catalogs.pop("bob").close()
-    world.federation.sync()
+    world.remove_bob()
     reader = world.carol.reader
     assert not reader.store(first.feed_id).is_hidden
     latest = world.adopt(world.carol)
