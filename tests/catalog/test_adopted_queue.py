@@ -9,11 +9,11 @@ from support.catalogs import FEDERATION, operation_id, plan_path
 
 from collective.catalog import datastores
 from collective.catalog.commit import outbox
-from collective.catalog.commit.adopted_queue import adopted_version, adopters_with_work, follow_adoption
+from collective.catalog.commit.adopted_queue import adopted_version, adoptions_with_work, follow_adoption
 from collective.catalog.commit.batch import commit_operations
 from collective.catalog.commit.inode_numbers import add_numbers, lease_numbers, take_numbers
-from collective.catalog.commit.queued_files import QueuedLinks
 from collective.core.errors import NotFound
+from collective.mount.changes.adopted_files import AdoptedFiles
 from collective.mount.changes.view import LeasedNames
 from collective.transfer.writes.commit_service import CommitService
 from collective.transfer.writes.outbox_sender import OutboxSender
@@ -52,9 +52,9 @@ def send(home, owner, store) -> None:
 
 
 def follow(home) -> None:
-    for adopter in adopters_with_work(home.reader):
-        follow_adoption(home.writer, adopter)
-    assert not adopters_with_work(home.reader)
+    for old_id, new in adoptions_with_work(home.reader):
+        follow_adoption(home.writer, old_id, new)
+    assert not adoptions_with_work(home.reader)
 
 
 def test_all_arrive_but_what_the_owner_herself_refused(world: World) -> None:
@@ -65,7 +65,7 @@ def test_all_arrive_but_what_the_owner_herself_refused(world: World) -> None:
     queue(world.carol, b"waiting")
     queue(world.bob, b"own")
     world.remove_alice()
-    assert not adopters_with_work(world.carol.reader)
+    assert not adoptions_with_work(world.carol.reader)
     new = world.adopt(world.bob)
     for home in world.bob, world.carol:
         follow(home)
@@ -136,16 +136,16 @@ def test_a_removal_stays_shown_and_the_queue_passes_two_adoptions(world: World) 
     assert tree.find(b"/media/new")
 
 
-def test_a_change_that_missed_the_first_of_two_adoptions_can_be_saved(world: World) -> None:
+def test_a_change_that_missed_the_first_of_two_adoptions_goes_to_the_second(world: World) -> None:
     carol, first = world.carol, world.old
     queue(carol, b"new")
+    opened = carol.reader.tree.resolve(b"/media/films/list")
     world.remove_alice()
     world.old = world.adopt(world.bob)
     world.remove_bob()
-    world.adopt(carol)
+    latest = world.adopt(carol)
     follow(carol)
-    hidden = carol.reader.store(first.feed_id)
-    assert hidden.is_hidden
-    assert outbox.pending(carol.writer)
-    queued = QueuedLinks(carol.reader, hidden)
-    assert [queued.final_names(number) for number in queued.files()] == [([b"new"], False)]
+    send(carol, carol, latest)
+    assert not outbox.pending(carol.writer)
+    assert carol.reader.tree.find(b"/media/new")
+    assert AdoptedFiles(carol.reader).get(opened.ino).store_id == first.feed_id

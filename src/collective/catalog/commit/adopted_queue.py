@@ -20,12 +20,15 @@ _COMMITTED_BEFORE = (
 
 
 def replacement_of(reader: Reader, store_id: bytes) -> DataStore | None:
-    """The adopter's DataStore that this home shows in the place of a removed member's."""
+    """The adopter's DataStore that this home shows in the place of a removed member's: its own adopter's, else a
+    later one's."""
     old = reader.find_store(store_id)
     if old is None or not old.is_hidden:
         return None
-    shown = (new for new in reader.datastores() if new.adopted_whole and new.readable and not new.is_deleted)
-    return next((new for new in shown if new.adopts == store_id and reader.could_adopt(new.owner, old)), None)
+    stores = reader.datastores()
+    shown = (new for new in stores if new.adopted_whole and new.readable and not new.is_deleted)
+    found = [new for new in shown if any(one.feed_id == store_id for one in reader.replaced_by(new, stores))]
+    return min(found, key=lambda new: new.adopts != store_id, default=None)
 
 
 def adopted_version(reader: Reader, reference: VersionReference) -> VersionReference:
@@ -42,25 +45,25 @@ def adopted_version(reader: Reader, reference: VersionReference) -> VersionRefer
     return reference
 
 
-def has_unmoved_changes(reader: Reader, new: DataStore) -> bool:
-    """Whether changes are still queued for the DataStore that `new` adopted."""
-    return reader.database.has("SELECT 1 FROM staged WHERE feed_id = ? LIMIT 1", new.adopts)
+def has_unmoved_changes(reader: Reader, old_id: bytes) -> bool:
+    """Whether changes are still queued for an adopted DataStore."""
+    return reader.database.has("SELECT 1 FROM staged WHERE feed_id = ? LIMIT 1", old_id)
 
 
-def adopters_with_work(reader: Reader) -> list[DataStore]:
-    """The DataStores that are shown in the place of a removed member's, and for which `follow_adoption` has work."""
+def adoptions_with_work(reader: Reader) -> list[tuple[bytes, DataStore]]:
+    """The arguments with which `follow_adoption` has work: an adopted DataStore's id, and its replacement."""
     committed = f"SELECT 1 {_COMMITTED_BEFORE} LIMIT 1"
     return [
-        new
+        (old.feed_id, new)
         for old in reader.datastores()
         if old.is_hidden and (new := replacement_of(reader, old.feed_id))
-        if has_unmoved_changes(reader, new) or reader.database.has(committed, old.feed_id, new.feed_id)
+        if has_unmoved_changes(reader, old.feed_id) or reader.database.has(committed, old.feed_id, new.feed_id)
     ]
 
 
-def follow_adoption(writer: FeedWriter, new: DataStore) -> None:
+def follow_adoption(writer: FeedWriter, old_id: bytes, new: DataStore) -> None:
     """Queue the changes for the adopter, in their order. Those that the removed owner itself refused stay refused."""
-    database, old = writer.database, writer.reader.store(new.adopts)
+    database, old = writer.database, writer.reader.store(old_id)
     with database.change():
         if first := database.value("SELECT min(number) FROM staged WHERE feed_id = ?", old.feed_id):
             renumber(writer, first)

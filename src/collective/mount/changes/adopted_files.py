@@ -6,7 +6,7 @@ a removed file is dropped when it is closed.
 
 from collective.catalog import Reader
 from collective.catalog.commit.adopted_queue import has_unmoved_changes, replacement_of
-from collective.catalog.models import DataStore, Inline, Node, VersionReference
+from collective.catalog.models import Inline, Node, VersionReference
 from collective.catalog.tree.namespace import NUMBER_BITS, NUMBER_MASK, located
 from collective.core.errors import NotFound
 
@@ -23,28 +23,29 @@ class AdoptedFiles:
         try:
             return self._tree.get(ino)
         except NotFound:
-            new = self._replacement(ino)
-            if new is None or (node := self._node_in(new, ino)).is_directory:
+            node = self._adopted(old_id := self._store_id(ino), ino)
+            if node is None or node.is_directory:
                 raise
-            return node._replace(ino=ino, store_id=new.adopts)
+            return node._replace(ino=ino, store_id=old_id)
 
     def content(self, node: Node) -> Inline | VersionReference:
         """Raises: NotFound."""
-        new = replacement_of(self._library, node.store_id or b"")
-        return self._tree.content(self._node_in(new, node.ino) if new else node)
+        return self._tree.content(self._adopted(node.store_id or b"", node.ino) or node)
 
     def place_of(self, ino: int) -> tuple[int, bytes] | None:
         place = self._tree.place_of(ino)
-        if place is None and (new := self._replacement(ino)):
+        if place is None and (new := replacement_of(self._library, self._store_id(ino))):
             return self._tree.place_of(located(new, ino & NUMBER_MASK))
         return place
 
-    def _replacement(self, ino: int) -> DataStore | None:
-        old = next((one for one in self._library.datastores() if one.inode_prefix == ino >> NUMBER_BITS), None)
-        return replacement_of(self._library, old.feed_id) if old else None
+    def _store_id(self, ino: int) -> bytes:
+        return next((one.feed_id for one in self._library.datastores() if one.inode_prefix == ino >> NUMBER_BITS), b"")
 
-    def _node_in(self, new: DataStore, ino: int) -> Node:
-        """Raises: NotFound, also until the coordinator has moved the queue, which may hold a later content."""
-        if has_unmoved_changes(self._library, new):
+    def _adopted(self, old_id: bytes, ino: int) -> Node | None:
+        """The adopter's inode; None if the DataStore has no replacement. Raises: NotFound, also until the coordinator
+        has moved the queue, which may hold a later content."""
+        if (new := replacement_of(self._library, old_id)) is None:
+            return None
+        if has_unmoved_changes(self._library, old_id):
             raise NotFound("the file is being moved to its adopter")
         return self._tree.get(located(new, ino & NUMBER_MASK))

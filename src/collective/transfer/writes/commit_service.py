@@ -123,8 +123,8 @@ class CommitService:
         holder away), Conflict (chunks of a content are gone).
         """
         if not compare_and_set and (new := replacement_of(self.catalog.reader, store_id)):
-            if has_unmoved_changes(self.catalog.reader, new):
-                await self.catalog.change(follow_adoption, new)
+            if has_unmoved_changes(self.catalog.reader, store_id):
+                await self.catalog.change(follow_adoption, store_id, new)
             store_id, session = new.feed_id, None  # the mount does not expect these changes under its leases there
         store = self.catalog.reader.store(store_id)
         here = self.commits(store)

@@ -25,7 +25,7 @@ from weakref import WeakValueDictionary
 
 from collective.catalog import Catalog, DataStore
 from collective.catalog.commit import outbox
-from collective.catalog.commit.adopted_queue import adopters_with_work, follow_adoption
+from collective.catalog.commit.adopted_queue import adoptions_with_work, follow_adoption
 from collective.catalog.commit.dependencies import QueuedRefusals
 from collective.catalog.commit.outbox import QueuedRow, needless_changes
 from collective.catalog.feeds import rollback_check
@@ -113,8 +113,8 @@ class OutboxSender:
 
     async def tick(self) -> None:
         """Continue what an earlier run left, and changes for members that are reachable again."""
-        for adopter in adopters_with_work(self.catalog.reader):
-            await self.catalog.change(follow_adoption, adopter)
+        for old_id, new in adoptions_with_work(self.catalog.reader):
+            await self.catalog.change(follow_adoption, old_id, new)
         stores = self.catalog.reader.datastores()
         with_refused = outbox.stores_with_work(self.catalog.writer, refused=True)
         for store in (store for store in stores if store.feed_id in with_refused):
