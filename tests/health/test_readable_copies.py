@@ -255,6 +255,25 @@ def test_what_an_adoption_leaves_behind_lacks_no_copies_at_a_host_without_the_ke
     federation.close()
 
 
+def test_a_former_reader_counts_no_missing_copies_by_its_outdated_tree(tmp_path: Path) -> None:
+    federation = TestFederation(tmp_path)
+    alice, bob = federation.add("alice"), federation.add("bob")
+    store_id = datastores.create_datastore(bob.writer, b"/media", feed_pb2.MEDIA, 2, {}).feed_id
+    datastores.grant(bob.writer, b"/media", [feed_pb2.READ], "alice@media.collective")
+    datastores.maintain(bob.writer, federation.clock.wall())
+    put_versions(bob, store_id, 2, [BOB])
+
+    def is_healthy() -> object:
+        datastores.maintain(bob.writer, federation.clock.wall())
+        federation.sync()
+        return status_service(alice).document([ANSWERS], peers(bob=State.ALIVE))["healthy"]
+
+    assert not is_healthy()
+    revoke(bob.writer, b"/media", [], "alice@media.collective", now=federation.clock.wall())
+    assert is_healthy()
+    federation.close()
+
+
 @pytest.mark.parametrize("may_sleep", [True, False])
 def test_a_friends_datastore_is_named_when_its_files_cannot_be_read(tmp_path: Path, may_sleep: bool) -> None:
     federation = TestFederation(tmp_path)

@@ -148,13 +148,15 @@ def assess(
     members -= followers_without_snapshot(catalog.writer, store)
     totals = copy_totals(reader, "domain", store_id=store.feed_id)
     held = {domain: copies.held for domain, copies in totals.items() if copies.held and domain in members}
-    below = counts.versions_with_fewer(store.replicas, members)
+    # a former reader's tree still has the files that were removed since
+    wanted = store.replicas if store.readable or store.owner == reader.own_domain else 0
+    below = counts.versions_with_fewer(wanted, members)
     away: tuple[str, ...] = ()
     below_now = unreadable = None
     at_most = 0
     if reach is not None:
         away = tuple(domain for domain in held if domain not in reach.surely)
-        below_now = counts.versions_with_fewer(store.replicas, reach.surely) if away else below
+        below_now = counts.versions_with_fewer(wanted, reach.surely) if away else below
         unreadable = counts.versions_with_fewer(1, reach.perhaps) if below_now else 0
         at_most = counts.versions_with_fewer(1, reach.surely - reach.failing) if below_now or reach.failing else 0
     heard_lately = members.difference(history.long_silent(), left)
