@@ -232,11 +232,17 @@ def test_missing_copies_of_a_removed_owner_are_reported_to_its_readers(tmp_path:
     federation.close()
 
 
-def test_what_an_adoption_leaves_behind_lacks_no_copies_at_a_host_without_the_key(tmp_path: Path) -> None:
+@pytest.mark.parametrize("was_reader", [False, True])
+def test_what_an_adoption_leaves_behind_lacks_no_copies_at_a_host_without_the_new_key(
+    tmp_path: Path, was_reader: bool
+) -> None:
     federation = TestFederation(tmp_path)
     alice, bob, carol = (federation.add(name) for name in ("alice", "bob", "carol"))
     store_id = datastores.create_datastore(bob.writer, b"/media", feed_pb2.MEDIA, 2, {}).feed_id
     datastores.grant(bob.writer, b"/media", [feed_pb2.READ], "carol@media.collective")
+    if was_reader:
+        datastores.grant(bob.writer, b"/media", [feed_pb2.READ], "alice@media.collective")
+        datastores.grant(bob.writer, b"/media", [feed_pb2.WRITE, feed_pb2.DELETE], "carol@media.collective")
     versions = put_versions(bob, store_id, 2, [BOB, ALICE])
     federation.sync()
     holdings.hold(alice.writer, store_id, versions)
@@ -250,6 +256,8 @@ def test_what_an_adoption_leaves_behind_lacks_no_copies_at_a_host_without_the_ke
 
     assert owners() == [BOB]
     list(adopt_datastore(carol.writer, carol.reader.store(store_id), b"/media", federation.clock.wall()))
+    if was_reader:
+        revoke(carol.writer, b"/media", [], "alice@media.collective", now=federation.clock.wall())
     federation.sync()
     assert owners() == [CAROL]
     federation.close()
