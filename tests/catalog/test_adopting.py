@@ -423,6 +423,20 @@ async def test_a_datastore_inside_an_adopted_one_is_adopted_by_its_path(world: W
     assert (reply.datastore.path, reply.datastore.owner) == (b"/media/kids", f"bob@{FEDERATION}")
 
 
+def test_an_adopted_datastore_keeps_its_path_inside_one_of_its_former_owner(world: World) -> None:
+    """dave cannot read the outer one, so its adoption changes nothing at his home."""
+    inner = datastores.create_datastore(world.alice.writer, b"/media/kids", 0, 2, {})
+    datastores.grant(world.alice.writer, b"/media/kids", [feed_pb2.READ], f"dave@{FEDERATION}")
+    put(world.alice, b"/media/kids/list", b"small")
+    world.federation.sync()
+    world.remove_alice()
+    world.adopt(world.bob)
+    world.old = inner
+    world.adopt(world.bob, b"/media/kids")
+    assert world.dave.reader.tree.datastore_at(b"/media/kids")[0].owner == BOB
+    assert world.dave.reader.tree.find(b"/media/kids/list")
+
+
 async def test_a_members_datastore_that_gives_way_is_named_and_gets_its_path_back(world: World) -> None:
     datastores.create_datastore(world.carol.writer, b"/films", 0, 2, {})
     world.remove_alice()

@@ -76,9 +76,11 @@ def _paths_shown(stores: Sequence[DataStore], own_domain: str) -> dict[bytes, by
         if store.is_hidden:
             shown[store.feed_id] = store.path
             continue
-        path = store.path
+        path, owners = store.path, {store.owner}
+        if store.adopts:  # it takes the old one's place, also inside another DataStore of the removed member
+            owners |= {old.owner for old in stores if old.is_hidden and old.is_orphaned and old.path == path}
         if store.owner != own_domain and (
-            path in own_paths or any(path_covers(other.path, path) for other in before if other.owner != store.owner)
+            path in own_paths or any(path_covers(other.path, path) for other in before if other.owner not in owners)
         ):
             path = marked(path, b"@" + store.owner.encode())
         if path in taken:  # one owner's second with the same path
