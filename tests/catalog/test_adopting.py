@@ -437,6 +437,20 @@ def test_an_adopted_datastore_keeps_its_path_inside_one_of_its_former_owner(worl
     assert world.dave.reader.tree.find(b"/media/kids/list")
 
 
+def test_the_first_owners_datastore_beside_an_adopted_one_claims_no_paths_in_it(world: World) -> None:
+    """dave had no right in alice's, so his adoption of bob's does not hide hers."""
+    world.remove_alice()
+    world.old = world.adopt(world.bob)
+    datastores.grant(world.bob.writer, b"/media", [feed_pb2.READ], f"dave@{FEDERATION}")
+    datastores.maintain(world.bob.writer, world.federation.clock.wall())
+    world.federation.sync()
+    world.remove_bob()
+    world.adopt(world.dave)
+    inner = datastores.create_datastore(world.dave.writer, b"/media/kids", 0, 2, {})
+    world.federation.sync()
+    assert world.carol.reader.tree.shown_path(world.carol.reader.store(inner.feed_id)) == b"/media/kids"
+
+
 async def test_a_members_datastore_that_gives_way_is_named_and_gets_its_path_back(world: World) -> None:
     datastores.create_datastore(world.carol.writer, b"/films", 0, 2, {})
     world.remove_alice()

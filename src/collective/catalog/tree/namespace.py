@@ -87,7 +87,8 @@ def _paths_shown(stores: Sequence[DataStore], own_domain: str) -> dict[bytes, by
             path = marked(path, b"-" + store.feed_id.hex()[:8].encode())
         taken.add(path)
         shown[store.feed_id] = path
-        before.append(store)
+        if not (store.is_orphaned and any(other.adopts and other.path == store.path for other in before)):
+            before.append(store)  # else the paths below it are its adopter's
     return shown
 
 
