@@ -483,6 +483,20 @@ async def test_free_space_counts_a_shared_disk_once_and_no_drained_node(
     assert await free_bytes() == {0}
 
 
+async def test_a_home_is_not_full_while_the_target_of_a_drain_is_away(home: Home) -> None:
+    """Its mounts would answer "No space left on device" during a restart of the new disk's machine."""
+    await fill(home.first, 1)
+    home.drain.begin("node-01")
+
+    async def total_bytes() -> int:
+        await home.nodes.refresh()
+        return space_of(home.nodes.all(), JournalDisk(b"other", 0, 0, 0), 0, home.nodes.draining).total_bytes
+
+    assert await total_bytes() > 1 << 30
+    await home.second.server.stop()
+    assert await total_bytes() == 0
+
+
 async def test_a_chunk_whose_deletion_outlasts_the_call_does_not_count(
     home: Home, monkeypatch: pytest.MonkeyPatch
 ) -> None:

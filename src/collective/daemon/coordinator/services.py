@@ -220,7 +220,7 @@ def build_writing(context: HomeContext, life: Callable[[str], int]) -> WriteServ
         age_seconds = context.nodes.status_age_seconds
         if leases.waiting_bytes and age_seconds > SPACE_SECONDS:  # else the nodes are left alone
             context.nodes.refresh_soon()
-        return space_of(context.nodes.all(), journal_disk.read(), age_seconds)
+        return space_of(context.nodes.all(), journal_disk.read(), age_seconds, context.nodes.draining)
 
     catalog, coordinators = context.catalog, context.coordinators
     journals = JournalWatch(context.home.mounts)

@@ -54,8 +54,13 @@ def space_on_nodes(nodes: Iterable[NodeRecord]) -> tuple[int, int]:
     return free, free + sum(status.capacity_bytes - status.free_bytes for status in known)
 
 
-def space_of(nodes: Iterable[NodeRecord], journals: JournalDisk, age_seconds: float) -> StorageSpace:
-    """Nodes that do not answer, are read-only or are being emptied have no free space."""
+def space_of(
+    nodes: Sequence[NodeRecord], journals: JournalDisk, age_seconds: float, draining: Container[str] = ()
+) -> StorageSpace:
+    """Nodes that do not answer, are read-only or are `draining` have no free space. Without any other node the total
+    is 0, which means unknown: writes then wait in the journals."""
+    if not any(node.writable_status and str(node.address) not in draining for node in nodes):
+        return StorageSpace(0, 0, age_seconds)
     known, reserve = [], 0
     for node in nodes:
         if (status := copy(node.writable_status)) is None:
