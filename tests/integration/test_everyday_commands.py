@@ -102,6 +102,20 @@ def test_a_put_does_not_go_on_in_the_datastore_that_takes_the_path(homes, tmp_pa
     assert alice.ok("ls", "/media").out.split() == bob.ok("ls", "/media").out.split() == ["film"]
 
 
+@pytest.mark.parametrize("owner", [0, 1], ids=["own", "a friend's"])
+def test_a_datastore_with_another_in_a_folder_is_not_half_deleted(homes, tmp_path, owner) -> None:
+    alice, other = homes[0], homes[owner]
+    alice.ok("put", tmp_path / "film", "/media/z/outer")
+    other.ok("datastore", "create", "/media/z/kids", "--yes")
+    wait_for(lambda: "/media/z/kids" in alice.ok("datastore", "list").out, "alice to know it")
+    refused = alice.run("datastore", "delete", "-r", "/media")
+    assert "collective datastore rename /media NEW_PATH" in refused.err
+    assert alice.ok("ls", "/media").out.split() == ["film", "z/"]
+    alice.ok("datastore", "rename", "/media", "/old")
+    alice.ok("datastore", "delete", "-r", "/old")
+    assert "/media/z/kids" in alice.ok("datastore", "list").out
+
+
 @pytest.mark.parametrize(
     ("module", "words"),
     [(names, ["rm", "/media/a", "/media/film"]), (datastore, ["datastore", "delete", "-r", "/media"])],

@@ -289,8 +289,13 @@ class Owners:
     def delete(self, store: Store, user: str, friend: str) -> None:
         if len(self.live()) > 1 and not store.has_single_copies:
             self.empty_trash(store)  # else some of it comes back with the files
-            store.is_deleted = True
-            self.run(store.owner, "datastore", "delete", "--recursive", store.path)
+            self.delete_store(store)
+
+    def delete_store(self, store: Store) -> None:
+        if "NEW_PATH" in self.homes[store.owner].run("datastore", "delete", "-r", "--dry-run", store.path).err:
+            self.rename(store, store.owner, "")
+        store.is_deleted = True
+        self.run(store.owner, "datastore", "delete", "--recursive", store.path)
 
     def undelete(self, *_: object) -> None:
         if deleted := [store for store in self.stores if store.is_deleted and store.owner != self.away]:
@@ -512,7 +517,7 @@ class Owners:
 
     def delete_all(self) -> None:
         for store in self.live():
-            self.run(store.owner, "datastore", "delete", "--recursive", store.path)
+            self.delete_store(store)
         for name in sorted({store.owner for store in self.stores}):
             self.run(name, "trash", "empty", "--versions", "--yes")
         for name in self.homes:

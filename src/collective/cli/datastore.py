@@ -218,12 +218,18 @@ def delete(path: str, recursive: bool, dry_run: bool, undo: bool) -> None:
     if info.limits.append_only and info.file_count:
         hint = f"see: collective datastore show {quote(shown)}"
         raise Refused(f"{shown} is append-only: it can be deleted when its files can", hint)
+    paths, folders = [one.path for one in list_datastores(home)], tuple(file.path + b"/" for file in inside)
+    if inner := next((one for one in paths if one.startswith(folders)), None):
+        raise Conflict(
+            f"the DataStore {shown_name(inner)} lies in a folder of {shown}, which therefore cannot be removed",
+            f"move {shown} away from it, and delete it there: collective datastore rename {quote(shown)} NEW_PATH",
+        )
     if dry_run:
         say(f"Would delete {shown} of {info.owner}: {_contents(info)}")
         for one in info.grants:
             if one.path.startswith(plain):  # those above it stay
                 say(f"  would end: {grant_line(one)} in {shown_name(one.path)}")
-        if info.grants and any(one.path.startswith(plain + b"/") for one in list_datastores(home)):
+        if info.grants and any(one.startswith(plain + b"/") for one in paths):
             say("  the DataStores inside it keep their rights")
         return
     try:
