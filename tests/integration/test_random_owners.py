@@ -160,6 +160,7 @@ class Owners:
         if self.may_be_unreadable(store):
             user = store.owner
         self.check(store, user)
+        wait_for(lambda: not self.homes[store.owner].status()["doubt"], "the owner to recover", REPAIR_SECONDS)
         why = self.homes[store.owner].run("datastore", "why", store.path, "read", identity(friend), "--json")
         assert why.json["allowed"] == (friend in store.friends), (store.path, why)
         getattr(self, choose(COMMON_STEPS + FURTHER_STEPS * self.is_wide))(store, user, friend)
