@@ -301,6 +301,9 @@ class Owners:
     def undelete(self, *_: object) -> None:
         if deleted := [store for store in self.stores if store.is_deleted and store.owner != self.away]:
             store = self.random.choice(deleted)
+            for inner in self.within(store):  # else its grants would open these, and it is refused
+                for friend in sorted(store.friends - inner.friends):
+                    self.grant(inner, friend)
             self.run(store.owner, "datastore", "delete", "--undo", store.path)
             store.is_deleted = False
             for one in self.within(store):
