@@ -1,5 +1,6 @@
 """`datastore create | list | show | set | rename | adopt | delete`; rights are in `datastore_rights`."""
 
+import stat
 from shlex import quote
 from typing import Any
 
@@ -218,7 +219,8 @@ def delete(path: str, recursive: bool, dry_run: bool, undo: bool) -> None:
     if info.limits.append_only and info.file_count:
         hint = f"see: collective datastore show {quote(shown)}"
         raise Refused(f"{shown} is append-only: it can be deleted when its files can", hint)
-    paths, folders = [one.path for one in list_datastores(home)], tuple(file.path + b"/" for file in inside)
+    paths = [one.path for one in list_datastores(home)]
+    folders = tuple(file.path + b"/" for file in inside if stat.S_ISDIR(file.mode))
     if inner := next((one for one in paths if one.startswith(folders)), None):
         raise Conflict(
             f"the DataStore {shown_name(inner)} lies in a folder of {shown}, which therefore cannot be removed",
