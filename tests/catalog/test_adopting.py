@@ -437,6 +437,32 @@ def test_an_adopted_datastore_keeps_its_path_inside_one_of_its_former_owner(worl
     assert world.dave.reader.tree.find(b"/media/kids/list")
 
 
+@pytest.mark.parametrize("had_delete", [True, False])
+def test_a_reader_whom_the_adopter_revokes_keeps_the_old_one_only_if_she_can_fetch_it(world: World, had_delete) -> None:
+    if not had_delete:
+        revoke(world.alice.writer, b"/media", [feed_pb2.DELETE], f"bob@{FEDERATION}", now=0.0)
+        world.federation.sync()
+    world.remove_alice()
+    world.adopt(world.bob)
+    revoke(world.bob.writer, b"/media", [], f"carol@{FEDERATION}", now=world.federation.clock.wall())
+    datastores.maintain(world.bob.writer, world.federation.clock.wall())
+    world.federation.sync()
+    reader = world.carol.reader
+    assert reader.may_read_here(world.old.feed_id, 0.0) != had_delete
+    assert reader.tree.datastore_at(b"/media/films")[0].owner == (BOB if had_delete else ALICE)
+
+
+def test_a_reader_shows_the_old_datastore_while_the_new_key_is_on_its_way(world: World) -> None:
+    """A media server would take a missing folder for deleted films."""
+    world.remove_alice()
+    new = world.adopt(world.bob)
+    with world.carol.database.change():
+        world.carol.database.execute("DELETE FROM keys WHERE feed_id = ?", new.feed_id)
+        note_joined(world.carol.database)
+    assert not world.carol.reader.store(new.feed_id).readable
+    assert world.carol.reader.tree.find(b"/media/films/list")
+
+
 def test_the_first_owners_datastore_beside_an_adopted_one_claims_no_paths_in_it(world: World) -> None:
     """dave had no right in alice's, so his adoption of bob's does not hide hers."""
     world.remove_alice()

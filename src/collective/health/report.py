@@ -185,21 +185,13 @@ class StatusService:
         }
 
     def _assess(self, nodes: Sequence[NodeRecord], peers: Mapping[str, PeerState]) -> list[StoreSafety]:
-        """Every DataStore that is not deleted, except adopted ones that this home cannot read, or whose adopter
-        decides who can: only their earlier versions are left, and no home makes copies of those."""
+        """Every DataStore that is not deleted."""
         is_starting = self.catalog.clock.monotonic() - self.started_at < REGISTERING_SECONDS
         awaited = unregistered_nodes(self.catalog.reader, self.nodes) if is_starting else set()
         stores, reach = self.catalog.reader.datastores(), reach_of(self.catalog.reader, nodes, peers, awaited)
         self.catalog.file_counts.forget(store.feed_id for store in stores)
         left = {domain for domain, peer in peers.items() if peer.state is State.LEFT}
-        left_out = {
-            old.feed_id
-            for new in stores
-            for old in (self.catalog.reader.replaced_by(new, stores) if new.adopted_whole else ())
-            if not old.readable or self.catalog.reader.could_adopt(new.owner, old, feed_pb2.DELETE)
-        }
-        shown = (store for store in stores if not store.is_deleted and store.feed_id not in left_out)
-        return [assess(self.catalog, store, reach, self.history, left) for store in shown]
+        return [assess(self.catalog, store, reach, self.history, left) for store in stores if not store.is_deleted]
 
     def _asleep(self, nodes: Sequence[NodeRecord], of_others: Mapping[str, Sequence[str]]) -> frozenset[str]:
         """The machines whose absence is expected: those in `sleepers`, the silent nodes of such members, and each home

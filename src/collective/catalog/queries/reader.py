@@ -238,9 +238,9 @@ class Reader:
         return bool(self.database.meta(purged_key(member))) and member in self.removed_members()
 
     def _with_adopted(self, stores: list[DataStore]) -> list[DataStore]:
-        """Reorder the list: a complete adoption that is readable here replaces the removed member's DataStore, which is
-        hidden with those before it. If the adopter was removed too, its DataStore hides nothing until it is adopted in
-        turn, but comes first and so keeps the path."""
+        """Reorder the list: a complete adoption replaces the removed member's DataStore, which is hidden with those
+        before it. If the adopter was removed too, its DataStore hides nothing until it is adopted in turn, but comes
+        first and so keeps the path."""
         for adopted in [store for store in stores if store.adopted_whole and store.readable]:
             old = next((store for store in stores[: stores.index(adopted)] if store.feed_id == adopted.adopts), None)
             if old and {old.owner, adopted.owner} <= self.removed_members() and self._was_granted(adopted.owner, old):
@@ -249,14 +249,22 @@ class Reader:
         for at, store in enumerate(stores):
             if store.is_being_adopted and store.owner != self.own_domain:
                 stores[at] = replace(store, is_hidden=True)
-        for adopted in [store for store in stores if store.adopted_whole and store.readable]:
-            if replaced := self.replaced_by(adopted, stores):
+        for adopted in [store for store in stores if store.adopted_whole]:
+            replaced = self.replaced_by(adopted, stores)
+            if replaced and (adopted.readable or self._is_shut_out(adopted, replaced)):
                 stores.remove(adopted)
                 stores.insert(stores.index(replaced[0]), adopted)
                 for old in replaced:
                     stores.remove(old)
                     stores.append(replace(old, is_hidden=True))
         return stores
+
+    def _is_shut_out(self, adopted: DataStore, replaced: Iterable[DataStore]) -> bool:
+        """Whether this home awaits no key of an adopted DataStore, and can fetch nothing of the replaced ones either
+        (`may_fetch`)."""
+        return not self._was_granted(self.own_domain, adopted) and all(
+            not old.readable or self.could_adopt(adopted.owner, old, feed_pb2.DELETE) for old in replaced
+        )
 
     def replaced_by(self, successor: DataStore, stores: Iterable[DataStore]) -> list[DataStore]:
         """The DataStore that a complete adoption replaces, then the one that this had replaced, and so on; as far as
