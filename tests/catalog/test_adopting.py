@@ -759,3 +759,30 @@ def test_a_damaged_file_is_not_signed_anew(world: World) -> None:
     world.remove_alice()
     with pytest.raises(Corrupt, match="list is damaged"):
         world.adopt(world.bob)
+
+
+def shown_owners(catalog: Catalog) -> list[str]:
+    return [store.owner for store in catalog.reader.datastores() if not store.is_hidden]
+
+
+def test_the_old_datastore_stays_hidden_when_a_grant_in_the_new_one_expires(world: World) -> None:
+    end = world.federation.clock.wall() + 60
+    datastores.grant(world.alice.writer, b"/media", [feed_pb2.READ], f"dave@{FEDERATION}", valid_until=int(end * 1000))
+    world.federation.sync()
+    world.remove_alice()
+    new = world.adopt(world.bob)
+    assert world.dave.reader.store(new.feed_id).readable
+    world.federation.clock.advance(120)
+    world.federation.sync()
+    assert not world.dave.reader.store(new.feed_id).readable
+    assert shown_owners(world.dave) == [BOB]
+
+
+def test_a_new_member_hides_the_old_datastore_while_the_adopter_is_off(world: World) -> None:
+    """Only the adopter can wrap a key for him."""
+    datastores.grant(world.alice.writer, b"/media", [feed_pb2.READ], f"*@{FEDERATION}")
+    world.federation.sync()
+    world.remove_alice()
+    world.adopt(world.bob)
+    world.federation.catalogs.pop("bob").close()
+    assert shown_owners(world.federation.add("frank")) == [BOB]

@@ -260,10 +260,13 @@ class Reader:
         return stores
 
     def _is_shut_out(self, adopted: DataStore, replaced: Iterable[DataStore]) -> bool:
-        """Whether this home awaits no key of an adopted DataStore, and can fetch nothing of the replaced ones either
-        (`may_fetch`)."""
-        return not self._was_granted(self.own_domain, adopted) and all(
-            not old.readable or self.could_adopt(adopted.owner, old, feed_pb2.DELETE) for old in replaced
+        """Whether the replaced DataStores are of no use at this home: it cannot read them, or awaits no key of the
+        adopted one and so can fetch nothing (`may_fetch`). An expired grant shows in a key that was replaced."""
+        had_key = self.database.has("SELECT 1 FROM keys WHERE feed_id = ?", adopted.feed_id)
+        waits = self.has_store_key(adopted.key_name) if had_key else self._was_granted(self.own_domain, adopted)
+        return all(
+            not old.readable or (not waits and self.could_adopt(adopted.owner, old, feed_pb2.DELETE))
+            for old in replaced
         )
 
     def replaced_by(self, successor: DataStore, stores: Iterable[DataStore]) -> list[DataStore]:
