@@ -786,3 +786,15 @@ def test_a_new_member_hides_the_old_datastore_while_the_adopter_is_off(world: Wo
     world.adopt(world.bob)
     world.federation.catalogs.pop("bob").close()
     assert shown_owners(world.federation.add("frank")) == [BOB]
+
+
+def test_the_old_datastore_is_hidden_also_if_its_grants_arrive_last(world: World) -> None:
+    world.remove_alice()
+    world.adopt(world.bob)
+    dave = world.federation.restart("dave", {})
+    feeds = {member.domain: member.feed_id for member in world.erin.reader.members()}
+    for feed_id in dave.writer.root_feed_id, feeds[world.erin.own_domain], feeds[BOB], feeds[ALICE]:
+        for entry in world.erin.writer.entries_beyond(feed_id, None):
+            dave.receiver.receive(entry)
+            dave.reader.datastores()  # fills the cache
+    assert shown_owners(dave) == [BOB]

@@ -136,9 +136,12 @@ class EntryApplier:
             reason = stores.APPLIED_BEFORE
             if stores.absorb(self.database, operation.id, number, header.seq):
                 reason = attempt(self.database, partial(self._apply_operation, operation, header, owner))
-                if operation.WhichOneof("change") in ("datastore", "revocation"):  # mounts reload their trust too
+                change = operation.WhichOneof("change")
+                if change in ("datastore", "revocation"):  # mounts reload their trust too
                     stores.note_joined(self.database)
-                elif operation.WhichOneof("change") != "holding":
+                elif change in ("grant", "grant_withdrawal") and owner in self.reader.removed_members():
+                    stores.note_joined(self.database)  # they decide whether an adoption counts
+                elif change != "holding":
                     self.database.increment("settings")  # see `Reader.settings_counter`
             if reason:
                 stores.record_refusal(self.database, number, header.seq, index, reason)
