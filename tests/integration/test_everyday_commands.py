@@ -102,6 +102,16 @@ def test_a_put_does_not_go_on_in_the_datastore_that_takes_the_path(homes, tmp_pa
     assert alice.ok("ls", "/media").out.split() == bob.ok("ls", "/media").out.split() == ["film"]
 
 
+def test_a_friend_is_told_how_a_folder_that_leads_to_a_datastore_takes_files(homes, tmp_path) -> None:
+    alice, bob = homes
+    alice.ok("datastore", "grant", "/media", "read,write", "bob@media.collective")
+    alice.ok("datastore", "create", "/media/z/kids")
+    wait_for(lambda: bob.run("ls", "/media/z/kids").code == 0, "bob to know it")
+    assert "collective mkdir -p /media/z" in bob.run("put", tmp_path / "film", "/media/z/film").err
+    alice.ok("mkdir", "-p", "/media/z")
+    wait_for(lambda: bob.run("put", tmp_path / "film", "/media/z/film").code == 0, "bob to have the folder")
+
+
 @pytest.mark.parametrize("owner", [0, 1], ids=["own", "a friend's"])
 def test_a_datastore_with_another_in_a_folder_is_not_half_deleted(homes, tmp_path, owner) -> None:
     alice, other = homes[0], homes[owner]

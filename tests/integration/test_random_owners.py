@@ -8,6 +8,7 @@ A failed test prints what each owner did, and each home's status.
 
 import json
 import os
+import re
 import shutil
 import subprocess
 import time
@@ -122,6 +123,8 @@ class Owners:
         def works() -> bool:
             outcome = self.homes[name].run(*words)
             note(name, *words, outcome.err)
+            if remedy := re.search(r"ask (\S+)@\S+ to make it a folder: collective (.*)", outcome.err):
+                self.homes[remedy[1]].run(*remedy[2].split())
             return outcome.code == 0
 
         wait_for(works, f"{words} at {name}", 90)

@@ -11,6 +11,7 @@ from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from functools import partial
 from itertools import product
+from shlex import quote
 
 from blake3 import blake3
 
@@ -23,7 +24,7 @@ from collective.catalog.queries.past_tree import inodes_at, last_attributes, las
 from collective.catalog.state.kept_files import has_housekeeping_name
 from collective.catalog.tree.namespace import conflict_name, located
 from collective.catalog.tree.operations import MAX_DEPTH, ROOT_NUMBER
-from collective.core.address import validate_name
+from collective.core.address import member_identity, validate_name
 from collective.core.errors import Conflict, Corrupt, NotFound
 from collective.core.spool import Spool
 from collective.wire import control_pb2, feed_pb2, submit_pb2
@@ -241,6 +242,12 @@ class Planner:
             validate_name(name)
             made = self.made.get((number, name))
             existing = (self.stored_child if make else self.child)(number, name) if made is None else None
+            if make and existing is not None and existing.store_id is None:
+                path = self.shown(names[:depth])
+                raise Conflict(
+                    f"{path} only leads to another DataStore, and takes no files yet",
+                    f"ask {member_identity(self.store.owner)} to make it a folder: collective mkdir -p {quote(path)}",
+                )
             if existing is not None:
                 self.same_store(name, existing)
                 if not existing.is_directory:
