@@ -35,6 +35,7 @@ from collective.catalog.state.stores import note_joined
 from collective.chunks.index import ChunkIndex
 from collective.core.errors import Conflict, Corrupt, Misconfigured, NotFound, Refused, Unreachable
 from collective.health.history import HealthHistory
+from collective.health.lost_files import lost_file_findings
 from collective.health.space import removed_member_notes
 from collective.health.store_safety import assess
 from collective.transfer.api.control import ControlService
@@ -450,6 +451,18 @@ def test_a_reader_whom_the_adopter_revokes_keeps_the_old_one_only_if_she_can_fet
     reader = world.carol.reader
     assert reader.may_read_here(world.old.feed_id, 0.0) != had_delete
     assert reader.tree.datastore_at(b"/media/films")[0].owner == (BOB if had_delete else ALICE)
+
+
+def test_a_removed_members_lost_file_can_be_given_up(world: World) -> None:
+    """A home that lost its database has forgotten its purge, and misses what it deleted."""
+    (written,) = put_versions(world.alice, world.old.feed_id, 1, [CAROL, ALICE])
+    world.federation.sync()
+    holdings.lose(world.carol.writer, [(world.old.feed_id, written)])
+    world.remove_alice()
+    (finding,) = lost_file_findings(world.carol.writer, {})
+    assert f"collective federation purge {ALICE}" in finding.mend
+    list(purge(world.carol.writer, ALICE, set()))
+    assert not list(lost_file_findings(world.carol.writer, {}))
 
 
 def test_a_reader_shows_the_old_datastore_while_the_new_key_is_on_its_way(world: World) -> None:

@@ -4,7 +4,7 @@ from collections.abc import Iterable, Mapping
 
 from collective.catalog import holdings
 from collective.catalog.feeds.writer import FeedWriter
-from collective.catalog.models import path_text
+from collective.catalog.models import DataStore, path_text
 from collective.core.sizes import format_count
 from collective.health.finding import CHECKING, NAMED_AT_MOST, Finding
 
@@ -27,12 +27,17 @@ def lost_file_findings(writer: FeedWriter, reasons: Mapping[tuple[bytes, bytes],
         )
     if gone:
         more = ", … (`collective health -v` lists them)" if gone > NAMED_AT_MOST else ""
-        named = ", ".join(_lost_paths(writer, NAMED_AT_MOST)) + more
+        lost = list(_lost_paths(writer, NAMED_AT_MOST))
+        named = ", ".join(path for path, _ in lost) + more
+        purge = "".join(
+            f"give up those of {owner}, who was removed, with: collective federation purge {owner}; "
+            for owner in sorted({store.owner for _, store in lost if store.is_orphaned})
+        )
         yield Finding(
             "error",
             f"{format_count(gone, 'file')} cannot be read whole: chunks are broken or lost and no other copy is"
             f" known: {named}",
-            "if a storage node is off, start it; if it may not read its chunks, give them to its user;"
+            f"{purge}if a storage node is off, start it; if it may not read its chunks, give them to its user;"
             " if a disk of a pool is missing, mount it; if you replaced a disk and have the old one, copy its chunks/"
             f" over with `rsync -a`, and a file pages-* as pages-{writer.own_domain}, while the node is stopped;"
             " if this home had a bucket before a recovery, start it with that --storage-path;"
@@ -44,16 +49,16 @@ def lost_file_findings(writer: FeedWriter, reasons: Mapping[tuple[bytes, bytes],
 
 def lost_files(writer: FeedWriter) -> list[str]:
     """The paths of the first `LOST_LISTED` files that cannot be read whole. Not for event loops."""
-    return sorted(_lost_paths(writer, LOST_LISTED))
+    return sorted(path for path, _ in _lost_paths(writer, LOST_LISTED))
 
 
-def _lost_paths(writer: FeedWriter, limit: int) -> Iterable[str]:
-    """The DataStore's path stands in where its names cannot be read, or the folder was removed meanwhile."""
+def _lost_paths(writer: FeedWriter, limit: int) -> Iterable[tuple[str, DataStore]]:
+    """Each with its DataStore, whose path stands in where its names cannot be read, or the folder was removed."""
     tree, stores = writer.reader.tree.committed(), {store.feed_id: store for store in writer.reader.datastores()}
     for store_id, parent, name in holdings.lost_places(writer, limit):
         store = stores[store_id]
         folder = tree.own_path(store, parent) if store.readable else None
-        yield path_text(store.path if folder is None else folder + b"/" + name)
+        yield path_text(store.path if folder is None else folder + b"/" + name), store
 
 
 def checking_findings(copies: int) -> Iterable[Finding]:
