@@ -492,7 +492,7 @@ class Owners:
         lacking = [pin for pin in pins if pin["missing_files"] and "no right to read" not in pin["reason"]]
         if left := home.status()["findings"] + lacking:
             note(home.name, "reports", left)
-            for member in re.findall(r"was removed, with: collective federation purge (\S+);", str(left)):
+            for member in re.findall(r"was removed: collective federation purge ([\w.-]+)", str(left)):
                 self.run(home.name, "federation", "purge", member, "--yes")  # a lost database forgets it
         return not left
 

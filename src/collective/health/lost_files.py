@@ -30,19 +30,19 @@ def lost_file_findings(writer: FeedWriter, reasons: Mapping[tuple[bytes, bytes],
         lost = list(_lost_paths(writer, NAMED_AT_MOST))
         named = ", ".join(path for path, _ in lost) + more
         purge = "".join(
-            f"give up those of {owner}, who was removed, with: collective federation purge {owner}; "
+            f"; to give up all files here of {owner}, who was removed: collective federation purge {owner}"
             for owner in sorted({store.owner for _, store in lost if store.is_orphaned})
         )
         yield Finding(
             "error",
             f"{format_count(gone, 'file')} cannot be read whole: chunks are broken or lost and no other copy is"
             f" known: {named}",
-            f"{purge}if a storage node is off, start it; if it may not read its chunks, give them to its user;"
+            "if a storage node is off, start it; if it may not read its chunks, give them to its user;"
             " if a disk of a pool is missing, mount it; if you replaced a disk and have the old one, copy its chunks/"
             f" over with `rsync -a`, and a file pages-* as pages-{writer.own_domain}, while the node is stopped;"
             " if this home had a bucket before a recovery, start it with that --storage-path;"
             f" else put them again from where they came, or remove them; {SAVE_REMAINS} before you empty a quarantine"
-            " folder",
+            f" folder{purge}",
             "files-lost",
         )
 
