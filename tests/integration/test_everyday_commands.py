@@ -187,6 +187,19 @@ def test_an_unchanged_file_is_looked_up_once(homes, tmp_path: Path, monkeypatch)
     assert len(alice.ok("versions", "/media/photo", "--json").json["versions"]) == 1
 
 
+def test_holes_are_not_said_to_have_been_there(homes, tmp_path: Path) -> None:
+    (tmp_path / "image").write_bytes(b"boot")
+    os.truncate(tmp_path / "image", 2**31)
+    said = homes[0].ok("put", tmp_path / "image", "/media/").out
+    assert "2.14 GB are zeros" in said and "there already" not in said
+
+
+def test_storing_the_keys_of_a_home_gives_a_warning(homes) -> None:
+    alice = homes[0]
+    for name, warns in (("identity", True), ("identity/member-ca.key", True), ("identity/member-ca.crt", False)):
+        assert ("can act as that home" in alice.ok("put", alice.path / name, "/media/").err) == warns
+
+
 def test_a_batch_that_does_not_fit_is_moved_in_order(homes, tmp_path: Path) -> None:
     alice, sources = homes[0], [tmp_path / name for name in "abcd"]
     for source, size_bytes in zip(sources, (1_500_000, 900_000, 900_000, 900_000), strict=True):

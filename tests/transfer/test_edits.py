@@ -1,8 +1,10 @@
 """An edit of a large content sends what it changed, and the writer's node holds all of it afterwards."""
 
+import errno
 import os
 from collections.abc import Sequence
 from dataclasses import replace
+from pathlib import Path
 from unittest.mock import AsyncMock, patch
 
 import pytest
@@ -27,8 +29,9 @@ from collective.core.layout import (
     decode_page,
     segment_count,
 )
+from collective.transfer.content import upload
 from collective.transfer.content.node_client import UploadPlan
-from collective.transfer.content.upload import BaseVersion, UploadResult, upload_content
+from collective.transfer.content.upload import BaseVersion, UploadResult, upload_content, upload_file
 from collective.transfer.nodes.chunk_lists import chunks_of_pages
 from collective.transfer.writes.validation import _verify_layout
 from collective.wire import feed_pb2, submit_pb2
@@ -267,3 +270,25 @@ async def test_what_was_cut_off_and_grew_again_is_not_read() -> None:
     assert [call.args[0] // CHUNK for call in read.call_args_list] == [2, 20, 40]
     whole = await upload_content(source, plan(), client)
     assert (made.pages, made.key_pages, made.hole_bytes) == (whole.pages, whole.key_pages, whole.hole_bytes)
+
+
+@pytest.mark.parametrize("places", [(), (0,), (CHUNK - 2, 9 * CHUNK + 70_000), (5 * CHUNK, 20 * CHUNK + 96)])
+@pytest.mark.parametrize("knows_holes", [True, False])
+async def test_the_holes_of_a_local_file_are_not_read(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, places: tuple[int, ...], knows_holes: bool
+) -> None:
+    image = tmp_path / "image"
+    with image.open("wb", buffering=0) as file:
+        file.truncate(20 * CHUNK + 100)
+        for offset in places:
+            os.pwrite(file.fileno(), b"data", offset)
+    monkeypatch.setattr(upload, "SPARSE_BYTES", CHUNK)
+    client = MemoryNodeClient()
+    with (
+        patch("os.preadv", wraps=os.preadv) as reads,
+        patch("os.lseek", wraps=os.lseek, side_effect=None if knows_holes else OSError(errno.EINVAL, "")),
+    ):
+        uploaded = await upload_file(image, plan(), client, lambda done: None)
+    assert read_back(client, uploaded) == image.read_bytes()
+    with_data = {(offset + at) // CHUNK for offset in places for at in range(4)}
+    assert {call.args[2] // CHUNK for call in reads.call_args_list} == (with_data if knows_holes else set(range(21)))

@@ -279,8 +279,10 @@ def _print_put(result: PutResult) -> None:
         say(f"  then waited {waited_seconds:.0f} s for copies")
     if result.removed:
         say(f"  removed here: {result.removed} file{'s and links' if result.removed > 1 else ''}")
-    if result.sent_bytes < result.bytes:
-        say(f"  {format_size(result.bytes - result.sent_bytes)} were there already and not sent again")
+    if result.hole_bytes:
+        say(f"  {format_size(result.hole_bytes)} are zeros, which take no space")
+    if (known_bytes := result.bytes - result.hole_bytes - result.sent_bytes) > 0:
+        say(f"  {format_size(known_bytes)} were there already and not sent again")
     if result.unread_files:
         say(f"  {format_count(result.unread_files, 'file')} not read: size and modification time are unchanged")
     note(*dict.fromkeys(result.notes))

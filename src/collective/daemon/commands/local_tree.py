@@ -327,6 +327,13 @@ def _has_identity(folder: Path) -> bool:
     return os.path.exists(folder / "identity" / "member-ca.crt")
 
 
+def has_keys_of_a_home(source: Path) -> bool:
+    """Whether a path is the folder of a home, its `identity`, or a key in that."""
+    whole = Path(os.path.realpath(source))
+    folder = whole.parent if whole.suffix in {".key", ".secret"} else whole
+    return _has_identity(folder.parent if folder.name == "identity" else whole)
+
+
 def belongs_to_a_home(path: Path) -> bool:
     """Whether a path is one of the files and folders that a home or node keeps. The user's own may lie beside them."""
     if HOME_NAMES.fullmatch(path.name) and _has_identity(path.parent):

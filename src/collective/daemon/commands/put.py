@@ -26,7 +26,13 @@ from collective.core.layout import INLINE_LIMIT_BYTES
 from collective.core.sizes import format_count
 from collective.core.spool import Spool
 from collective.daemon.commands.control import new_commit, open_control
-from collective.daemon.commands.local_tree import LocalFile, judge_own_folders, read_tree, with_links_together
+from collective.daemon.commands.local_tree import (
+    LocalFile,
+    has_keys_of_a_home,
+    judge_own_folders,
+    read_tree,
+    with_links_together,
+)
 from collective.daemon.commands.many_files import RENAMED_ASIDE, Advance, Progress, conflict_path, portions
 from collective.daemon.commands.put_contents import LEAST_SKIPPED_BYTES, ContentUploader, UploadedFile
 from collective.daemon.commands.put_destinations import by_datastore, check_destinations, datastores_by_path
@@ -43,6 +49,10 @@ LONG_WAIT_SECONDS = 5.0  # for a second copy; then the command says what it wait
 AWAITS_COPY = "all is stored in this home; waiting until a second home has it. After Ctrl-C the copying goes on"
 AWAITS_WRITERS = "some files are new, and another user or machine may still be writing them; waiting half a minute"
 REPLACED = "replaced a file of the same name, which `collective versions` or the trash keeps for a while"
+KEYS_STORED = (
+    "{} has keys of a home: whoever may read the copy can act as that home."
+    " To protect a home against loss, `collective recovery setup` is enough"
+)
 AFTER_REFUSAL = "once the cause has ended: collective pending --retry; `collective pending` lists what is kept here"
 
 _Queued = tuple[bytes, int | bytes, str, int]
@@ -79,6 +89,7 @@ async def put_path(
         for one in sources:
             check_may_move(one, home.path)
         removal = SourceRemoval(result.left_out, options.removed_links, options.removed_sources)
+    result.notes += (KEYS_STORED.format(one) for one in sources if has_keys_of_a_home(one))
     judge = judge_own_folders(home, source)
     if not options.destinations:
         with home.reading() as reader:
@@ -315,6 +326,7 @@ class _Put:
         self.result.links += sum(stat.S_ISLNK(one.put.mode) for one in ready)
         self.result.bytes += sum(one.put.content.size_bytes for one in files)
         self.result.sent_bytes += sum(one.sent_bytes for one in files)
+        self.result.hole_bytes += sum(one.put.content.hole_bytes for one in files)
         self.result.unread_files += sum(one.is_unread for one in files)
         self.result.notes += reply.notes
         self.result.refused_by_members |= reply.refused_by_members

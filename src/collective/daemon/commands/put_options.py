@@ -49,6 +49,7 @@ class PutResult:
     links: int = 0
     bytes: int = 0
     sent_bytes: int = 0
+    hole_bytes: int = 0  # of `bytes`: zeros that are stored nowhere
     unread_files: int = 0  # how many of `files` were skipped as unchanged
     seconds: float = 0.0
     level_seconds: float = 0.0
@@ -89,6 +90,7 @@ class PutResult:
             setattr(self, name, getattr(self, name) + getattr(other, name))
         if self.level != "local":
             self.asked, self.level, self.holders, self.reason = other.asked, other.level, other.holders, other.reason
+        self.hole_bytes += other.hole_bytes
         self.unread_files += other.unread_files
         self.notes += other.notes
         self.left_out.add_all(other.left_out)

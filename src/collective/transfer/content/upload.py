@@ -12,6 +12,7 @@ nor encoded one by one, so the work follows a sparse file's data, not its size.
 
 import asyncio
 import contextlib
+import errno
 import os
 from collections import deque
 from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping, Sequence
@@ -41,6 +42,7 @@ from collective.wire import feed_pb2
 SEND_AGAIN = "store the file once more"  # the hint of a commit whose chunks are on no node that answers
 TICKETS_TRIED = 5  # for one file: each time that any member loses READ anywhere, this home voids its tickets
 CHUNKS_AT_ONCE = 4  # 8 MiB plain and as much encrypted each: 64 MiB
+SPARSE_BYTES = 2**30  # smaller holes are read in a second, which needs no trust in a file system's SEEK_DATA
 Page = tuple[Sequence[ChunkReference], Sequence[bytes | None]]
 StoredChunks = dict[int, tuple[ChunkReference, bytes | None]]  # by index, with their keys; what is absent is a hole
 Advance = Callable[[int], None]
@@ -140,9 +142,14 @@ class _DryRun:
 async def upload_file(source: Path, plan: UploadPlan, client: ChunkSink, advance: Advance) -> UploadResult:
     """As `upload`, with a client that may serve other files at the same time. `advance` gets the plain bytes done."""
     with _opened(source) as file:
-        uploaded = await upload_content(file, plan, client, advance=advance)
+
+        async def send() -> UploadResult:
+            data = await asyncio.to_thread(file.data_ranges, plan.chunk_size_bytes) if file.is_sparse else None
+            return await upload_content(file, plan, client, changed=data, advance=advance)
+
+        uploaded = await send()
         if file.accept_new_ctime():
-            again = await upload_content(file, plan, client, advance=advance)
+            again = await send()
             uploaded = replace(again, sent_bytes=min(uploaded.sent_bytes + again.sent_bytes, file.size_bytes))
         file.verify_unchanged()
         return uploaded
@@ -184,6 +191,22 @@ class _FileBytes:
         self._name = name
         self._before = os.fstat(descriptor)
         self.size_bytes = self._before.st_size
+        self.is_sparse = self.size_bytes - self._before.st_blocks * 512 >= SPARSE_BYTES
+
+    def data_ranges(self, chunk_size_bytes: int) -> list[tuple[int, int]] | None:
+        """The chunks that are not wholly in a hole, as [start, end); None if the file system does not tell. Blocks."""
+        ranges, offset = [], 0
+        while offset < self.size_bytes:
+            try:
+                data = os.lseek(self._descriptor, offset, os.SEEK_DATA)
+            except OSError as error:
+                return ranges if error.errno == errno.ENXIO else None  # lseek(2): only a hole follows
+            if data < offset:
+                return None
+            start = data - data % chunk_size_bytes
+            offset = start + chunk_size_bytes
+            ranges.append((start, offset))
+        return ranges
 
     async def read(self, offset: int, into: memoryview) -> None:
         await asyncio.to_thread(self.read_now, offset, into)
