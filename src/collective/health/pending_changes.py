@@ -108,8 +108,8 @@ class ChangesReport:
                 yield Finding(
                     "warning",
                     f"{row['owner']} was removed before it got {format_count(row['changes'], 'change')} of this home",
-                    "they go to the member who adopts that DataStore (collective datastore adopt); or copy their files"
-                    " with collective pending --save FOLDER, then --discard --all",
+                    "they go to the member who adopts that DataStore (collective datastore adopt), if this home may"
+                    " read there; or copy their files with collective pending --save FOLDER, then --discard --all",
                     "changes-refused",
                     row["owner"],
                 )
