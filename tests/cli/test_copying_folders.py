@@ -738,6 +738,29 @@ def test_a_destination_with_a_slash_is_a_folder(library: Library, source: Path) 
     assert library.run("ls", "-R", "/media").stdout.split() == ["new/", "new/a", "new/b"]
 
 
+@pytest.mark.parametrize("command", ["mv", "cp -r"])
+def test_several_sources_go_into_a_folder(library: Library, source: Path, command: str) -> None:
+    (source / "sub").mkdir()
+    for name in ("a", "b", "sub/a"):
+        (source / name).write_text(name)
+    library.run("put", source, "/media/in")
+    library.run("mkdir", "/media/out")
+
+    def into(destination: str, *names: str, fails: bool = False) -> Result:
+        return library.run(*command.split(), *(f"/media/in/{name}" for name in names), destination, fails=fails)
+
+    before = library.entries()
+    assert "no folder /media/missing" in str(into("/media/missing", "sub", "a", fails=True).exception)
+    assert "no folder /media/in/b" in str(into("/media/in/b", "a", "sub", fails=True).exception)
+    assert "2 sources have the name a" in str(into("/media/out", "a", "b", "sub/a", fails=True).exception)
+    assert library.entries() == before
+    assert "stopped at /media/in/gone" in into("/media/out", "a", "gone", "b", fails=True).stderr
+    assert library.run("ls", "/media/out").stdout.split() == ["a"]
+    into("/media/out", "sub/", "b")
+    assert library.run("ls", "-R", "/media/out").stdout.split() == ["a", "b", "sub/", "sub/a"]
+    assert bool(library.run("ls", "/media/in").stdout) == (command != "mv")
+
+
 @pytest.mark.parametrize(("command", "name"), [("restore", "a"), ("trash restore", "a"), ("trash restore", "b too")])
 def test_a_file_is_restored_into_a_destination_with_a_slash(
     library: Library, source: Path, command: str, name: str

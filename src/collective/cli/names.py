@@ -1,4 +1,4 @@
-"""`ls | rm | mv | mkdir`: commands on names alone, which only ask the home's coordinator."""
+"""`ls | rm | mkdir`: commands on names alone, which only ask the home's coordinator."""
 
 import posixpath
 import stat
@@ -10,7 +10,7 @@ import click
 from google.protobuf.message import Message
 
 from collective.cli.arguments import current_folder, shown_name
-from collective.cli.calls import commit, list_datastores, locate, member_domains, place_of, places_of, stream
+from collective.cli.calls import commit, list_datastores, locate, member_domains, place_of, stream
 from collective.cli.printing import fields_of, json_option, note, printing_each, say
 from collective.cli.times import at_option, note_what_is_gone, shown_minute
 from collective.core.address import path_and_owner
@@ -137,18 +137,6 @@ def _print_removal(home: HomeFolder, path: bytes, owner: str) -> None:
     if not is_file:
         inside = f"{count} files and folders" if count != 1 else "1 file or folder"
         say(f"would remove {shown_name(path, owner)} with {inside}, {format_size(size)}")
-
-
-@click.command()
-@click.argument("source")
-@click.argument("destination")
-def mv(source: str, destination: str) -> None:
-    """Rename SOURCE to DESTINATION within one DataStore."""
-    home = current_folder()
-    remedy = "fetch it and put it there, then remove the source"
-    source_path, destination_path, owner = places_of(home, source, destination, remedy)
-    move = control_pb2.MovePath(source=source_path, destination=destination_path, owner=owner)
-    commit(home, move_path=move)
 
 
 @click.command()

@@ -1,9 +1,8 @@
-"""`cp | versions | restore | pending`."""
+"""`versions | restore | pending`."""
 
 import os
 import sys
 from collections.abc import Sequence
-from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
 from shlex import quote
@@ -19,8 +18,7 @@ from collective.cli.arguments import (
     unsent_lines,
     with_owner,
 )
-from collective.cli.calls import RESTORE_THEN_COPY, ask_mounts, call, commit, place_of, places_of
-from collective.cli.mount_flush import UNSENT_HINT, flush_mounts
+from collective.cli.calls import RESTORE_THEN_COPY, call, commit, place_of, places_of
 from collective.cli.printing import confirmed, fields_of, json_option, note, print_result, say, say_lines
 from collective.cli.restore_at import restore_at
 from collective.cli.times import at_option, shown_moment
@@ -28,7 +26,6 @@ from collective.core.errors import NotFound, Refused, Unreachable
 from collective.core.printable import exact_text
 from collective.core.sizes import NUMBER_LIMIT, format_count, format_size
 from collective.core.unsent_count import format_unsent
-from collective.daemon.commands.control import open_control
 from collective.daemon.home_folder import HomeFolder
 from collective.daemon.runtime import SystemClock, run
 from collective.daemon.unsent_changes import UnsentJournal, discard_unsent, discardable, read_unsent
@@ -36,46 +33,6 @@ from collective.mount.journal.directory import check_journal_disk, unreadable_no
 from collective.mount.writeback.described import ChangeDescription
 from collective.wire import control_pb2
 lazy from collective.daemon.commands.save_pending import save_pending  # loads the catalogue, half a second
-
-
-@click.command()
-@click.argument("source")
-@click.argument("destination")
-@click.option("-r", "recursive", is_flag=True, help="Copy folders with everything in them.")
-@click.option(
-    "--resume", is_flag=True, help="Complete an interrupted copy, which DESTINATION names: copy only what it lacks."
-)
-def cp(source: str, destination: str, recursive: bool, resume: bool) -> None:
-    """Copy SOURCE to DESTINATION within one DataStore. Both share the stored data: it takes no time and no space."""
-    home = current_folder()
-    home.check()
-    source_path, destination_path, owner = places_of(home, source, destination, "fetch it and put it there")
-    if reason := flush_mounts(home, source_path, owner):
-        raise Unreachable(f"nothing was copied: a mount cannot send its changes of {source}: {reason}", UNSENT_HINT)
-    change = control_pb2.CopyPath(source=source_path, destination=destination_path, owner=owner, resume=resume)
-    change.recursive = recursive and not resume
-    target = destination_path.rstrip(b"/")
-    if change.recursive and run(_is_folder(home, target, owner)):
-        target += b"/" + source_path.rpartition(b"/")[2]
-    try:
-        commit(home, is_large=recursive or resume, catch_up=resume, copy_path=change)
-    except KeyboardInterrupt, Unreachable:
-        if recursive or resume:  # the same command again would copy into the folder that this one has made
-            words = f"{quote(source)} {quote(shown_name(target, owner))}"
-            note(f"a part may be copied. To copy the rest: {home.command_line} cp --resume {words}")
-        raise
-
-
-async def _is_folder(home: HomeFolder, path: bytes, owner: str) -> bool:
-    """Also one that a mount has just made."""
-    async with open_control(home) as control:
-        if control.running:
-            with suppress(Refused):  # an older coordinator
-                await ask_mounts(control, control_pb2.FlushMountsRequest(paths=[path], owner=owner))
-        with suppress(NotFound, Refused):
-            pages = control.stream(control_pb2.ListFilesRequest(path=path, owner=owner), control_pb2.ListFilesReply)
-            return (page := await anext(pages, None)) is None or page.files[0].path != path
-    return False
 
 
 @click.command()
