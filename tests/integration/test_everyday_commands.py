@@ -191,7 +191,8 @@ def test_holes_are_not_said_to_have_been_there(homes, tmp_path: Path) -> None:
     (tmp_path / "image").write_bytes(b"boot")
     os.truncate(tmp_path / "image", 2**31)
     said = homes[0].ok("put", tmp_path / "image", "/media/").out
-    assert "2.14 GB are zeros" in said and "there already" not in said
+    assert "2.14 GB are zeros" in said
+    assert "there already" not in said
 
 
 def test_storing_the_keys_of_a_home_gives_a_warning(homes) -> None:

@@ -170,7 +170,7 @@ def places_of(home: HomeFolder, source: str, destination: str, remedy: str) -> t
             if store != target_store:
                 raise Refused("source and destination lie in different DataStores", remedy)
             target = path.removesuffix(rest) + inside
-    return path, target + b"/" * destination.endswith("/"), owner
+    return path, target.rstrip(b"/") + b"/" if destination.endswith("/") else target, owner
 
 
 def revoke_machine(home: HomeFolder, request: control_pb2.RevokeMachineRequest) -> control_pb2.RevokeMachineReply:

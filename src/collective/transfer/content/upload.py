@@ -195,7 +195,8 @@ class _FileBytes:
 
     def data_ranges(self, chunk_size_bytes: int) -> list[tuple[int, int]] | None:
         """The chunks that are not wholly in a hole, as [start, end); None if the file system does not tell. Blocks."""
-        ranges, offset = [], 0
+        ranges: list[tuple[int, int]] = []
+        offset = 0
         while offset < self.size_bytes:
             try:
                 data = os.lseek(self._descriptor, offset, os.SEEK_DATA)
