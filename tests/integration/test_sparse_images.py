@@ -1,9 +1,13 @@
 """Disk images that are larger than the home's storage, as `mkfs`, `fstrim` and `qemu-img` treat them."""
 
 import fcntl
+import mmap
 import os
 import subprocess
+from contextlib import suppress
+from itertools import batched
 from pathlib import Path
+from random import Random
 
 import pytest
 from support.homes import Federation, wait_for
@@ -82,3 +86,52 @@ def test_an_image_for_a_friend_does_not_use_up_a_new_homes_pledge(federation: Fe
     wait_for(lambda: not bob.run("put", tmp_path / "image", "/media/image").code, "bob's right to write")
     federation.connected()
     assert bob.status()["pledges"]["given_bytes"] < 30_000_000
+
+
+def test_reserved_space_is_enough_for_a_download_in_no_order(federation: Federation, tmp_path: Path) -> None:
+    """The storage has space for the file once. Each `fsync` and `close` would send a content with holes."""
+    alice = federation.found("alice", storage="60MB")
+    alice.start()
+    alice.ok("datastore", "create", "/media", "--replicas", "1")
+    (tmp_path / "library").mkdir()
+    alice.ok("mount", tmp_path / "library")
+    film, piece, content = tmp_path / "library/media/film", MIB // 4, os.urandom(40 * MIB)
+    offsets = Random(1).sample(range(0, len(content), piece), len(content) // piece)
+    film.touch()
+    for some in batched(offsets, 40, strict=True):
+        with film.open("r+b", buffering=0) as file:
+            os.posix_fallocate(file.fileno(), 0, len(content))
+            for offset in some:
+                os.pwrite(file.fileno(), content[offset : offset + piece], offset)
+            os.fsync(file.fileno())
+    alice.ok("get", "/media/film", tmp_path / "back")
+    assert (tmp_path / "back").read_bytes() == content
+
+
+@pytest.mark.parametrize("limit", ["storage", "quota"])
+def test_mapped_writes_that_do_not_fit_are_kept(federation: Federation, tmp_path: Path, limit: str) -> None:
+    """Their program is not told of a refusal, and would go on as if they were stored."""
+    alice = federation.found("alice", storage="30MB" if limit == "storage" else "1GB")
+    alice.start()
+    alice.ok("datastore", "create", "/media", "--replicas", "1")
+    (tmp_path / "library").mkdir()
+    alice.ok("mount", tmp_path / "library")
+    film, content = tmp_path / "library/media/film", os.urandom(40 * MIB)
+    film.touch()
+    os.truncate(film, len(content))
+    alice.ok("get", "/media/film", tmp_path / "back")
+    if limit == "quota":
+        alice.ok("datastore", "set", "/media", "--quota", "1MB")
+        wait_for(lambda: not os.statvfs(film).f_bavail, "the mount to know the quota")
+    with suppress(OSError), film.open("r+b") as file, mmap.mmap(file.fileno(), 0) as mapped:
+        mapped[:] = content
+    assert film.read_bytes() == content
+    wait_for(lambda: "film" in alice.run("pending").out, "pending to name the file")
+    if limit == "quota":
+        alice.ok("datastore", "set", "/media", "--quota", "1GB")
+    else:
+        alice.stop()
+        alice.storage = "1GB"
+        alice.start()
+    wait_for(lambda: not alice.run("get", "/media/film", tmp_path / "back").code, "the file to be sent")
+    assert (tmp_path / "back").read_bytes() == content

@@ -23,9 +23,9 @@ class Program:
     """Writes to one file, whose contents arrive the moment they are sent."""
 
     def __init__(self, size_bytes: int, *, may_defer: bool = True, ino: int = 1) -> None:
-        self.timing = SendTiming(lambda store_id: may_defer)
         base = VersionReference(STORE, b"v" * 16, size_bytes, (b"p" * 32,), b"k" * 32)
         self.table = DirtyTable(StorageNeed(Space, time.monotonic))
+        self.timing = SendTiming(lambda store_id: may_defer, self.table.need.needs_reservation)
         self.file = self.table.begin(ino, STORE, base, 0)
         self.seq = 0
         self.stored_bytes = 0
@@ -229,7 +229,7 @@ def test_the_changes_of_a_day_are_sent_however_busy_a_program_is() -> None:
 
 def test_a_log_that_stays_open_goes_once_a_second() -> None:
     log = DirtyFile(1, STORE, VersionReference(STORE, b"v" * 16, 9000, (b"p" * 32,), b"k" * 32), 9000, 0, 9000)
-    timing = SendTiming(lambda store_id: True)
+    timing = SendTiming(lambda store_id: True, lambda ino: False)
     log.wrote(1, 9000, 10, 0)
     assert log.freeze(growing=False, provisional=False) is not None
     timing.began(log, 5.0)

@@ -100,13 +100,20 @@ class FileContents:
         """The bytes of a piece that lies in the journal. Raises: Corrupt, Unreachable (the disk fails)."""
         return self._journal.read(piece.seq, piece.skip, piece.end - piece.start)
 
-    async def write(self, node: Node, offset: int, data: bytes, *, is_append: bool = False) -> None:
+    async def write(
+        self, node: Node, offset: int, data: bytes, *, is_append: bool = False, is_mapped: bool = False
+    ) -> None:
         """The data is in the journal when this returns. The `offset` of an append is only for checking limits: another
-        home's content may arrive until the base is read. Raises: OSError (EFBIG, EDQUOT), Full."""
+        home's content may arrive until the base is read. `is_mapped`: the kernel writes pages of a mapping back. Their
+        program would not learn of a refusal, so they are kept even without quota or space at the nodes.
+
+        Raises: OSError (EFBIG, EDQUOT), Full.
+        """
         end = offset + len(data)
         if not data:
             return
-        await self._check_size(node, end)
+        if not is_mapped:
+            await self._check_size(node, end)
         if _is_zeros(data) and self._has_zeros(node, offset, end):
             async with self._keeping_lease(node):
                 await self._wait_for_zeros_space(node, offset, end)
@@ -121,7 +128,8 @@ class FileContents:
                 async with self._keeping_lease(node):  # once begun, it would hold up a recall and keep its old base
                     await self._journal.wait_for_space(len(data))
             file = self._begin(node)
-            await self.write_back.write(file, file.size_bytes if is_append else offset, data, self._wall_ns())
+            offset = file.size_bytes if is_append else offset
+            await self.write_back.write(file, offset, data, self._wall_ns(), is_mapped=is_mapped)
 
     def _has_zeros(self, node: Node, start: int, end: int) -> bool:
         """Whether nothing is stored in [start, end)."""
@@ -170,8 +178,10 @@ class FileContents:
         reserved = self._dirty.need.reserved
 
         def more() -> int:
-            file = self._dirty.get(node.ino) or node
-            return reserved.more_for(node.ino, start, end, file.size_bytes, file.hole_bytes)
+            if (file := self._dirty.get(node.ino)) is None:
+                return reserved.more_for(node.ino, start, end, node.size_bytes, node.hole_bytes)
+            unchanged_bytes = max(0, file.size_bytes - file.chunks.changed_bytes)  # changed chunks have their space
+            return reserved.more_for(node.ino, start, end, file.size_bytes, min(file.hole_bytes, unchanged_bytes))
 
         async with self._keeping_lease(node):
             await self._journal.wait_for_space(0)
@@ -193,7 +203,8 @@ class FileContents:
             except Refused:
                 return  # until the DataStore's key arrives
             else:
-                reserved.update(ino, node.size_bytes, node.hole_bytes, is_stored=self._dirty.get(ino) is None)
+                is_stored, is_unfinished = self._dirty.get(ino) is None, self.write_back.is_unfinished(ino)
+                reserved.update(ino, node.size_bytes, node.hole_bytes, is_stored=is_stored, is_unfinished=is_unfinished)
 
     async def _wait_for_rewrite_space(self, node: Node) -> None:
         """Programs empty a file to rewrite it (editors, `cp`). The old content keeps its space at the nodes, as an

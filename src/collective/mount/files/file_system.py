@@ -409,7 +409,14 @@ class FileSystem:
         return self._files.open(node, flags, by_root=not new.uid), node
 
     async def write(
-        self, number: int, offset: int, data: bytes, *, by_root: bool | None = None, appends: bool | None = None
+        self,
+        number: int,
+        offset: int,
+        data: bytes,
+        *,
+        by_root: bool | None = None,
+        appends: bool | None = None,
+        is_mapped: bool = False,
     ) -> None:
         """The data is in the journal when this returns. `by_root` None: the writing user is unknown, and the user that
         opened the file counts. Raises: OSError, CollectiveError."""
@@ -419,7 +426,7 @@ class FileSystem:
         try:
             if opened.node.mode & SET_IDS:
                 await self._content_changes(opened.node, by_root=handle.by_root if by_root is None else by_root)
-            await self._files.write(handle, offset, data, appends=appends)
+            await self._files.write(handle, offset, data, appends=appends, is_mapped=is_mapped)
         except BaseException:
             self._files.invalidate_pages(opened.ino)  # the kernel may keep the refused bytes in its pages
             raise

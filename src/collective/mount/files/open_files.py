@@ -457,7 +457,9 @@ class OpenFiles:
 
     # ------------------------------------------------------------------ writing
 
-    async def write(self, handle: FileHandle, offset: int, data: bytes, *, appends: bool | None = None) -> None:
+    async def write(
+        self, handle: FileHandle, offset: int, data: bytes, *, appends: bool | None = None, is_mapped: bool = False
+    ) -> None:
         """`appends` None: the request's flags are not known. Raises: OSError (EBADF, ENOSPC), CollectiveError."""
         if not handle.writes or self._written is None:
             raise OSError(errno.EBADF, "not open for writing")
@@ -477,7 +479,7 @@ class OpenFiles:
                     opened.node = self.node_of_removed(opened.ino)
             if appends:  # the kernel's offset is the end as it saw it last: others may have appended since
                 offset = (dirty or opened.node).size_bytes
-            await self._written.write(opened.node, offset, data, is_append=appends)
+            await self._written.write(opened.node, offset, data, is_append=appends, is_mapped=is_mapped)
         opened.seen = CHANGED_HERE
 
     async def fill(self, node: Node, content: bytes) -> None:

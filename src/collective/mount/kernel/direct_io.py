@@ -27,9 +27,16 @@ from collective.mount.kernel.handler_table import LIBFUSE
 
 LEAST_KERNEL = (6, 6)
 
-# request, inode, data, offset, and the open file, which begins with the flags; pyfuse3's needs the interpreter's lock
+
+class _FileInfo(ctypes.Structure):
+    """The beginning of libfuse's `fuse_file_info`."""
+
+    _fields_ = (("flags", ctypes.c_int), ("writepage", ctypes.c_uint, 1))
+
+
+# request, inode, data, offset, and the open file; pyfuse3's needs the interpreter's lock
 WriteBuffer = ctypes.PYFUNCTYPE(
-    None, ctypes.c_void_p, ctypes.c_uint64, ctypes.c_void_p, ctypes.c_int64, ctypes.POINTER(ctypes.c_int)
+    None, ctypes.c_void_p, ctypes.c_uint64, ctypes.c_void_p, ctypes.c_int64, ctypes.POINTER(_FileInfo)
 )
 # of a request: `fuse_ctx`, which begins with the user id
 _context = ctypes.PYFUNCTYPE(ctypes.POINTER(ctypes.c_uint32), ctypes.c_void_p)(("fuse_req_ctx", LIBFUSE))
@@ -53,18 +60,22 @@ class DirectIo:
     def __init__(self) -> None:
         self.handles: set[int] = set()
         """Those that write past the cache."""
+        self.is_mapped = False
+        """Whether the write that just arrived has pages of a mapping."""
         self._request = self._flags = 0  # of the last write
+        self._is_usable = False
         self._pyfuse3: Callable[..., None] | None = None
         self._asked = WriteBuffer(self._note_request)  # libfuse keeps its address
 
     def install(self, entry: ctypes.c_void_p) -> None:
-        if entry.value and kernel_version(os.uname().release) >= LEAST_KERNEL:
+        if entry.value:
+            self._is_usable = kernel_version(os.uname().release) >= LEAST_KERNEL
             self._pyfuse3 = WriteBuffer(entry.value)
             entry.value = ctypes.cast(self._asked, ctypes.c_void_p).value
 
     def suits(self, flags: int) -> bool:
         """Whether a file that is created or emptied with these flags of open(2) is written past the cache."""
-        return self._pyfuse3 is not None and flags & (os.O_ACCMODE | os.O_APPEND | os.O_DSYNC) == os.O_WRONLY
+        return self._is_usable and flags & (os.O_ACCMODE | os.O_APPEND | os.O_DSYNC) == os.O_WRONLY
 
     def arrived(self, handle: int) -> DirectWrite | None:
         """The write that just arrived, if it goes past the cache. Ask before the handler's first `await`."""
@@ -75,11 +86,10 @@ class DirectIo:
     def appends(self) -> bool | None:
         """Whether the write that just arrived has O_APPEND, if that is known. fcntl(2) can change the flag after the
         open, and the pages of a mapping come without it."""
-        return None if self._pyfuse3 is None else bool(self._flags & os.O_APPEND)
+        return bool(self._flags & os.O_APPEND) if self._is_usable else None
 
-    def _note_request(
-        self, request: int, inode: int, data: int, offset: int, file: ctypes._Pointer[ctypes.c_int]
-    ) -> None:
+    def _note_request(self, request: int, inode: int, data: int, offset: int, file: ctypes._Pointer[_FileInfo]) -> None:
         assert self._pyfuse3 is not None
-        self._request, self._flags = request, file[0]
+        info = file[0]
+        self._request, self._flags, self.is_mapped = request, info.flags, bool(info.writepage)
         self._pyfuse3(request, inode, data, offset, file)

@@ -379,7 +379,8 @@ class Operations(pyfuse3.Operations):
     async def write(self, fh: int, off: int, buf: bytes) -> int:
         direct = self.direct_io.arrived(fh)
         by_root = None if direct is None else direct.by_root
-        await self._files.write(fh, off, buf, by_root=by_root, appends=self.direct_io.appends())
+        appends, is_mapped = self.direct_io.appends(), self.direct_io.is_mapped
+        await self._files.write(fh, off, buf, by_root=by_root, appends=appends, is_mapped=is_mapped)
         if direct is not None and direct.must_sync:
             await self._files.fsync(fh)
         return len(buf)

@@ -81,7 +81,7 @@ class WriteBack:
 
     def __post_init__(self) -> None:
         self._pace = UploadPacer(self._needs_space)
-        self._timing = timing = SendTiming(self._may_defer)
+        self._timing = timing = SendTiming(self._may_defer, self.dirty.need.needs_reservation)
         self._uploads = Uploads(self.journal, self._committer, self._open_source, self._pace, self._author, self._clock)
         is_committed = self._library.has_change
         self._flusher = FileFlusher(
@@ -218,16 +218,18 @@ class WriteBack:
             self._flusher.renew_base(file)
         file.times_set()
 
-    async def write(self, file: DirtyFile, offset: int, data: bytes | memoryview, time_ns: int) -> None:
-        """Journal a write and add it to the dirty file. Waits for space at the nodes and in the journal. Raises: Full
-        (the nodes, the disk), Unreachable (the disk); the file is unchanged then."""
+    async def write(
+        self, file: DirtyFile, offset: int, data: bytes | memoryview, time_ns: int, *, is_mapped: bool = False
+    ) -> None:
+        """Journal a write and add it to the dirty file. Waits for space in the journal and, unless `is_mapped`, at the
+        nodes. Raises: Full (the nodes, the disk), Unreachable (the disk); the file is unchanged then."""
         if not data:
             return
         self._pace.wrote(len(data))
         file.busy += 1
         seq = 0
         try:
-            if not file.unowned and not self.dirty.need.fits(file.chunks.more_for(offset, len(data))):
+            if not (file.unowned or is_mapped or self.dirty.need.fits(file.chunks.more_for(offset, len(data)))):
                 await self.wait_for_node_space(partial(file.chunks.more_for, offset, len(data)))
             await self.journal.wait_for_space(len(data))  # first: the base may change during the wait
             first = len(data) < THREAD_BYTES and file.is_blank
@@ -347,6 +349,10 @@ class WriteBack:
         file.may_be_complete = True
         if not file.writers and file.unsent_since < math.inf:
             self._flusher.ask(file, last=True)
+
+    def is_unfinished(self, ino: int) -> bool:
+        """Whether a stored file is a download that will be written again."""
+        return self._timing.is_unfinished(ino, self._clock.monotonic())
 
     @property
     def deferred_count(self) -> int:

@@ -26,6 +26,11 @@ class ReservedSpace:
         self._files: dict[int, _Reservation] = {}
         self.left_bytes = 0
         """Of all files."""
+        self.promised_bytes = 0
+        """What they had at first."""
+
+    def __contains__(self, ino: int) -> bool:
+        return ino in self._files
 
     def left_of(self, ino: int) -> int:
         found = self._files.get(ino)
@@ -42,8 +47,9 @@ class ReservedSpace:
         """Keep so much more, for a part of the file up to `end`."""
         found = self._files.setdefault(ino, _Reservation())
         found.end = max(found.end, end)
-        found.promised_bytes = found.left_bytes + more_bytes
-        self._keep(found, found.promised_bytes)
+        self._keep(found, found.left_bytes + more_bytes)
+        self.promised_bytes += max(0, found.left_bytes - found.promised_bytes)
+        found.promised_bytes = max(found.promised_bytes, found.left_bytes)
 
     def take(self, ino: int, size_bytes: int) -> None:
         """The file's new data will take so much."""
@@ -51,15 +57,18 @@ class ReservedSpace:
         if found is not None:
             self._keep(found, max(0, found.left_bytes - size_bytes))
 
-    def update(self, ino: int, size_bytes: int, hole_bytes: int, *, is_stored: bool) -> None:
-        """Fit the reservation to the file's present size and holes. `is_stored`: the library has this state too."""
+    def update(
+        self, ino: int, size_bytes: int, hole_bytes: int, *, is_stored: bool, is_unfinished: bool = False
+    ) -> None:
+        """Fit the reservation to the file's present size and holes. `is_stored`: the library has this state too.
+        `is_unfinished`: it has holes within its chunks, which `hole_bytes` omits."""
         found = self._files.get(ino)
         if found is None:
             return
         most = _stored_size(hole_bytes + max(0, found.end - size_bytes))
         self._keep(found, min(found.promised_bytes if is_stored else found.left_bytes, most))
-        if is_stored and not most:
-            del self._files[ino]
+        if is_stored and not (most or is_unfinished):
+            self.release(ino)
 
     def cut(self, ino: int, size_bytes: int) -> None:
         """The file was truncated: nothing stays reserved behind its new end."""
@@ -72,6 +81,7 @@ class ReservedSpace:
         found = self._files.pop(ino, None)
         if found is not None:
             self._keep(found, 0)
+            self.promised_bytes -= found.promised_bytes
 
     def next(self) -> int | None:
         """The ino of a file with a reservation, round-robin."""

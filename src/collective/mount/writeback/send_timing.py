@@ -18,6 +18,9 @@ A *download* is a sparse file that is being written, as when a torrent client fi
 wasteful until its end, and must not wait then. So new bytes earn *credit*, which pays for a content once programs have
 left the file; until it is complete, half of that is kept for the end. From MANY_DOWNLOADS on, all together may waste
 only as much as one file.
+
+Reserved space (fallocate) pays for one content. So where the nodes have no space for a second, the file waits until it
+is filled.
 """
 
 import math
@@ -66,10 +69,12 @@ class _Account:
 
 
 class SendTiming:
-    """For the files of one mount. `may_defer`: whether a DataStore's changes may stay in the journal for long."""
+    """For the files of one mount. `may_defer`: whether a DataStore's changes may stay in the journal for long.
+    `needs_reservation`: as in `StorageNeed`."""
 
-    def __init__(self, may_defer: Callable[[bytes], bool]) -> None:
+    def __init__(self, may_defer: Callable[[bytes], bool], needs_reservation: Callable[[int], bool]) -> None:
         self._may_defer = may_defer
+        self._needs_reservation = needs_reservation
         self._accounts = BoundedMap[int, _Account](MOST_ACCOUNTS)  # by ino
         self._downloads = BoundedMap[int, float](MANY_DOWNLOADS)  # ino -> when its last content began
         self._downloads_forgiven_at = -math.inf
@@ -77,6 +82,8 @@ class SendTiming:
 
     def is_due(self, file: DirtyFile, now: float, *, is_closed: bool = False) -> bool:
         """Whether the file's present content may be flushed now. `is_closed`: a program has just closed it."""
+        if self._waits_until_filled(file, now, is_open=bool(file.writers) and not is_closed):
+            return False
         account = self._account(file, now)
         is_download = _is_download(file, account, is_open=bool(file.writers) and not is_closed)
         if account.forgiven_at <= now and not is_download:
@@ -87,6 +94,18 @@ class SendTiming:
             return True  # without records the flush only makes the provisional content final
         forgiven_at = max(account.forgiven_at, self._downloads_forgiven_at if is_download else -math.inf)
         return now >= min(forgiven_at - BURST_SECONDS, file.unsent_since + LONGEST_SECONDS)
+
+    def _waits_until_filled(self, file: DirtyFile, now: float, *, is_open: bool) -> bool:
+        """Whether a content now would take the space that is reserved for the complete one."""
+        if not (self._needs_reservation(file.ino) and len(file.extents) and self._may_defer(file.store_id)):
+            return False
+        is_late = now >= file.unsent_since + LONGEST_SECONDS
+        return not is_late and _has_holes(file, self._account(file, now), 1.0 if is_open else COMPLETE_SHARE)
+
+    def is_unfinished(self, ino: int, now: float) -> bool:
+        """Whether the file's last content was sent lately, with holes."""
+        account = self._accounts.get(ino)
+        return account is not None and now < account.ends_at and not account.is_complete
 
     def is_due_while_open(self, file: DirtyFile, now: float) -> bool:
         """As `is_due`, of a file whose writer will go on."""
@@ -107,6 +126,9 @@ class SendTiming:
 
     def is_wasteful_download(self, file: DirtyFile, now: float) -> bool:
         """Whether an open file is a download that should stay in the journal as long as that has space."""
+        has_gaps = file.chunks.changed_bytes > file.extents.size_bytes + 2 * MAX_CHUNK_SIZE_BYTES  # beside its ends
+        if has_gaps and self._waits_until_filled(file, now, is_open=True):
+            return True
         is_wasteful = file.chunks.changed_bytes > WORTH_IN_PLACE * file.extents.size_bytes
         may_wait = is_wasteful and file.in_place and len(file.records) < MOST_RECORDS and self._may_defer(file.store_id)
         return may_wait and _is_download(file, self._account(file, now), is_open=True)
@@ -181,11 +203,11 @@ class SendTiming:
         return _Account(max(0, file.size_bytes - file.hole_bytes - file.extents.size_bytes))
 
 
-def _has_holes(file: DirtyFile, account: _Account) -> bool:
+def _has_holes(file: DirtyFile, account: _Account, complete_share: float = COMPLETE_SHARE) -> bool:
     """Judged by the account, since a stored content reveals only holes that are whole chunks."""
     filled_bytes = account.filled_bytes + file.extents.size_bytes + file.zeros_bytes
     is_large = file.size_bytes > STREAM_BYTES
-    return is_large and not account.is_complete and filled_bytes < COMPLETE_SHARE * file.size_bytes
+    return is_large and not account.is_complete and filled_bytes < complete_share * file.size_bytes
 
 
 def _is_download(file: DirtyFile, account: _Account, *, is_open: bool) -> bool:
