@@ -195,6 +195,23 @@ def test_holes_are_not_said_to_have_been_there(homes, tmp_path: Path) -> None:
     assert "there already" not in said
 
 
+def test_df_names_what_an_open_database_has_left(homes, tmp_path: Path) -> None:
+    alice = homes[0]
+    check_mounting()
+    (tmp_path / "long").write_bytes(os.urandom(80_000_000))
+    alice.ok("put", tmp_path / "long", "/media/")
+    assert "none of these" not in alice.ok("df").out
+    (tmp_path / "library").mkdir()
+    alice.ok("mount", tmp_path / "library")
+    with (tmp_path / "library/media/database").open("wb", buffering=0) as file:
+        for _ in range(4):
+            os.pwrite(file.fileno(), content := os.urandom(30_000_000), 0)
+            wait_for(
+                lambda sent=content: subprocess.check_output(alice.command("get", "/media/database", "-")) == sent, "it"
+            )
+        wait_for(lambda: "none of these" in alice.ok("df").out, "df to name the earlier states")
+
+
 def test_storing_the_keys_of_a_home_gives_a_warning(homes) -> None:
     alice = homes[0]
     for name, warns in (("identity", True), ("identity/member-ca.key", True), ("identity/member-ca.crt", False)):

@@ -118,6 +118,7 @@ def pledge_lines(shared: dict[str, Any] | None) -> list[str]:
     lines = [f"  for others  {format_size(shared['given_bytes'])}{pledged}"]
     for row in shared["members"]:
         there = f"{format_size(row['used_bytes'])} of yours there, {format_size(row['pledged_bytes'])} pledged"
+        there = f"at most {there}" if row["used_bytes"] else there
         if row["used_bytes"] > row["pledged_bytes"] > 0:
             there += " (the first figure counts each version of a file whole)"
         rest = "removed; the figure may include files that were adopted" if row.get("removed") else there

@@ -17,15 +17,17 @@ from collective.cli.report_text import (
     returning_lines,
     transfer_line,
 )
+from collective.core.address import member_domain
 from collective.core.errors import NotFound, Refused, Unreachable
 from collective.core.file_lookup import glob
 from collective.core.printable import exact_text
-from collective.core.sizes import format_count, format_size
+from collective.core.sizes import MIB, format_count, format_size
 from collective.daemon.home_folder import EMBEDDED_NODE
 from collective.health.lost_files import SAVE_REMAINS
 from collective.health.node_findings import GIVEN_UP, REMOVE_EMBEDDED, REPAIR_OR_REVOKE, UNREGISTERED, node_contents
 from collective.wire import control_pb2
 
+NOTABLE_BYTES = 64 * MIB  # more than a few uploads that are on their way
 NODES_UNKNOWN = "the coordinator is not running, so this home's storage nodes are not known"
 
 
@@ -198,6 +200,16 @@ def df() -> None:
         rows.append((shown_name(info.shown_path or info.path), *used, quota))
     _table(rows)
     say_lines([*pledge_lines(shared), *returning_lines(returning)])
+    if shared and returning:
+        own = document["address"].rpartition("@")[2]
+        known_bytes = sum(info.stored_bytes for info in listed if member_domain(info.owner) == own)
+        known_bytes += max(shared["given_bytes"], sum(row["given_bytes"] for row in shared["members"]))
+        known_bytes += returning["leaving_bytes"] + returning.get("postponed_bytes", 0)
+        rest_bytes = sum(node["used_bytes"] for node in nodes) - known_bytes
+        if rest_bytes > NOTABLE_BYTES + known_bytes // 100:  # encryption adds a little
+            say(f"  space  at least {format_size(rest_bytes)} of the nodes are in none of these figures")
+            say("    such as what `collective pin` and `collective pending` list, and for some days the earlier states")
+            say("    of files that stay open: databases, downloads")
 
 
 def _table(rows: Sequence[tuple[str, ...]]) -> None:
