@@ -281,7 +281,8 @@ class TreeView:
         if deletable is None:
             deletable = self._deletable[key] = self._committer.may_delete(store, self._path_in_store(directory.ino))
         if not deletable:
-            raise Refused(f"{store.owner} has not given DELETE here, and another member made this")
+            hint = "its owner can give it with `collective datastore grant`"
+            raise Refused(f"{store.owner} has not given DELETE here, and another member made this", hint)
 
     def _may_write_all(self, store: DataStore) -> bool:
         """Whether WRITE is given on a whole DataStore that can be read here."""
