@@ -229,7 +229,7 @@ def test_the_changes_of_a_day_are_sent_however_busy_a_program_is() -> None:
 
 def test_a_log_that_stays_open_goes_once_a_second() -> None:
     log = DirtyFile(1, STORE, VersionReference(STORE, b"v" * 16, 9000, (b"p" * 32,), b"k" * 32), 9000, 0, 9000)
-    timing = SendTiming(lambda store_id: True, lambda ino: False)
+    timing = SendTiming(lambda store_id: True, lambda ino, shows_gaps: False)
     log.wrote(1, 9000, 10, 0)
     assert log.freeze(growing=False, provisional=False) is not None
     timing.began(log, 5.0)
@@ -477,3 +477,33 @@ def test_rewrites_cannot_fill_the_nodes_with_last_contents() -> None:
         if program.timing.allow_before_loss(program.file, now + 5, is_rewritten=True):
             program.send(now + 5)
     assert program.stored_bytes // CHUNK == 1 + 3 * 8, "of 600 rewrites: two bursts, and one more"
+
+
+def reserved(size_bytes: int, free_bytes: int) -> Program:
+    """Its open file has reserved its whole size, in a home that had `free_bytes` before."""
+    client = Program(0)
+    client.table.need._space = lambda: Space(10 * free_bytes, free_bytes)
+    client.seq = client.table.writers[1] = 1
+    client.file.truncated(1, size_bytes, 0)
+    client.table.need.reserved.reserve(1, size_bytes, client.table.need.reserved.more_for(1, 0, size_bytes, 0, 0))
+    return client
+
+
+@pytest.mark.parametrize(
+    ("free_chunks", "step_bytes", "is_renamed", "is_due"),
+    [(15, CHUNK, False, False), (25, CHUNK, False, True), (15, MIB, False, True), (15, CHUNK, True, True)],
+)
+def test_only_a_reserved_file_with_gaps_waits_and_only_where_it_does_not_fit_twice(
+    free_chunks: int, step_bytes: int, is_renamed: bool, is_due: bool
+) -> None:
+    client = reserved(10 * CHUNK, free_chunks * CHUNK)
+    for piece in range(10):
+        client.write(0, piece * step_bytes, MIB)
+    client.file.is_renamed = is_renamed
+    assert client.timing.is_due_at_tick(client.file, 10) == is_due
+    assert client.timing.is_due(client.file, 10, is_closed=True) == is_due
+    assert client.timing.is_due_at_tick(client.file, LONGEST_SECONDS)
+    client.write(11, 0, 10 * CHUNK)
+    assert client.timing.is_due(client.file, 11, is_closed=True)
+    client.table.need.reserved.release(1)
+    assert client.table.need.reserved.at_stake_bytes == 0

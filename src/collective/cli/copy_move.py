@@ -20,7 +20,7 @@ from collective.wire import control_pb2
 
 
 @click.command()
-@click.argument("sources", nargs=-1, required=True, metavar="SOURCE...")
+@click.argument("sources", nargs=-1, metavar="SOURCE...")
 @click.argument("destination")
 def mv(sources: tuple[str, ...], destination: str) -> None:
     """Rename SOURCE to DESTINATION within one DataStore, or move several into the folder DESTINATION."""
@@ -33,7 +33,7 @@ def mv(sources: tuple[str, ...], destination: str) -> None:
 
 
 @click.command()
-@click.argument("sources", nargs=-1, required=True, metavar="SOURCE...")
+@click.argument("sources", nargs=-1, metavar="SOURCE...")
 @click.argument("destination")
 @click.option("-r", "recursive", is_flag=True, help="Copy folders with everything in them.")
 @click.option(
@@ -75,6 +75,8 @@ def _for_each_source(
 ) -> None:
     """Change the sources in order, up to the first error. `change` takes a source as typed, and what `places_of`
     returns. Raises: NotFound, Refused, before any change, if one source would replace another."""
+    if not sources:  # click has taken the only argument for the destination
+        raise click.UsageError("Missing argument 'DESTINATION'.")
     several = len(sources) > 1
     folder = destination.rstrip("/") + "/" if several else destination  # so it cannot become a file's name meanwhile
     places = {source: places_of(home, source, folder, remedy) for source in sources}
@@ -86,12 +88,12 @@ def _for_each_source(
             if not run(_is_folder(home, target, owner)):
                 hint = "several sources go into a folder: make it with collective mkdir"
                 raise NotFound(f"there is no folder {shown_name(target, owner)}", hint)
-    for source, place in places.items():
+    for done, (source, place) in enumerate(places.items()):
         try:
             change(source, *place)
         except BaseException:
             if several:
-                note(f"stopped at {source}; the sources before it are done, those after it are not")
+                note(f"stopped at {source}; {done} of {len(places)} sources are done")
             raise
 
 

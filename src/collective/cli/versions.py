@@ -230,8 +230,8 @@ def _print_pending(
         say("Nothing would be discarded." if is_dry_run else verdict + on_the_way)
     if not is_dry_run and (deferred := sum(row.get("deferred_files", 0) for row in home.read_mounts())):
         say(
-            f"The last edits of {format_count(deferred, 'often edited file')} stay in their mount for a while, to save"
-            " space. `collective get` of a file or its folder sends them."
+            f"The last edits of {format_count(deferred, 'often edited file')} stay in their mount for up to a day, to"
+            " save space; unfinished downloads count too. `collective get` of a file or its folder sends them."
         )
 
 

@@ -133,6 +133,7 @@ class DirtyFile:
     zeros_bytes: int = 0  # zeros written into holes, which store nothing; reset by `SendTiming.began`
     appended_zeros_bytes: int = 0  # by how much such writes have made it longer, without gaps of a block or more
     may_be_complete: bool = False  # synced, closed, renamed or truncated since its last whole flush began
+    is_renamed: bool = False  # others may take it for finished, so it does not wait until it is filled
     may_complete_early: bool = True  # its final content may go before changes that were queued while it was open
 
     # the flush under way, and the next

@@ -54,6 +54,11 @@ class Extents:
         if self._pieces and self._pieces[-1].end > size_bytes:
             self._replace(size_bytes, self._pieces[-1].end, [])
 
+    @property
+    def end(self) -> int:
+        """Of the last piece."""
+        return self._pieces[-1].end if self._pieces else 0
+
     def overlapping(self, start: int, end: int) -> list[Piece]:
         """The pieces in [start, end), clipped to it."""
         first, last = self._range(start, end)

@@ -346,7 +346,7 @@ class WriteBack:
         """Queue a closed file's deferred content before the next change. An open file is flushed at its next pause."""
         if (file := self.dirty.get(ino)) is None:
             return
-        file.may_be_complete = True
+        file.may_be_complete = file.is_renamed = True
         if not file.writers and file.unsent_since < math.inf:
             self._flusher.ask(file, last=True)
 

@@ -17,6 +17,11 @@ class _Reservation:
     promised_bytes: int = 0
     left_bytes: int = 0
     end: int = 0
+    has_gaps: bool = False  # the file is filled in no order
+
+    @property
+    def at_stake_bytes(self) -> int:
+        return self.promised_bytes - self.left_bytes if self.has_gaps else 0
 
 
 class ReservedSpace:
@@ -26,11 +31,16 @@ class ReservedSpace:
         self._files: dict[int, _Reservation] = {}
         self.left_bytes = 0
         """Of all files."""
-        self.promised_bytes = 0
-        """What they had at first."""
+        self.at_stake_bytes = 0
+        """What files with gaps have taken: their chunks may all have to be stored again."""
 
-    def __contains__(self, ino: int) -> bool:
-        return ino in self._files
+    def has_gaps(self, ino: int, shows_gaps: bool) -> bool:
+        """Whether a file with a reservation shows gaps now, or did at an earlier call."""
+        found = self._files.get(ino)
+        if found is not None and shows_gaps and not found.has_gaps:
+            found.has_gaps = True
+            self.at_stake_bytes += found.at_stake_bytes
+        return found is not None and found.has_gaps
 
     def left_of(self, ino: int) -> int:
         found = self._files.get(ino)
@@ -48,8 +58,6 @@ class ReservedSpace:
         found = self._files.setdefault(ino, _Reservation())
         found.end = max(found.end, end)
         self._keep(found, found.left_bytes + more_bytes)
-        self.promised_bytes += max(0, found.left_bytes - found.promised_bytes)
-        found.promised_bytes = max(found.promised_bytes, found.left_bytes)
 
     def take(self, ino: int, size_bytes: int) -> None:
         """The file's new data will take so much."""
@@ -81,7 +89,7 @@ class ReservedSpace:
         found = self._files.pop(ino, None)
         if found is not None:
             self._keep(found, 0)
-            self.promised_bytes -= found.promised_bytes
+            self.at_stake_bytes -= found.at_stake_bytes
 
     def next(self) -> int | None:
         """The ino of a file with a reservation, round-robin."""
@@ -92,7 +100,9 @@ class ReservedSpace:
 
     def _keep(self, reservation: _Reservation, size_bytes: int) -> None:
         self.left_bytes += size_bytes - reservation.left_bytes
-        reservation.left_bytes = size_bytes
+        self.at_stake_bytes -= reservation.at_stake_bytes
+        reservation.left_bytes, reservation.promised_bytes = size_bytes, max(size_bytes, reservation.promised_bytes)
+        self.at_stake_bytes += reservation.at_stake_bytes
 
 
 def _stored_size(size_bytes: int) -> int:

@@ -19,8 +19,8 @@ wasteful until its end, and must not wait then. So new bytes earn *credit*, whic
 left the file; until it is complete, half of that is kept for the end. From MANY_DOWNLOADS on, all together may waste
 only as much as one file.
 
-Reserved space (fallocate) pays for one content. So where the nodes have no space for a second, the file waits until it
-is filled.
+Reserved space (fallocate) pays for one content. So where the nodes have no space for a second, a file with gaps waits
+until it is filled.
 """
 
 import math
@@ -72,7 +72,7 @@ class SendTiming:
     """For the files of one mount. `may_defer`: whether a DataStore's changes may stay in the journal for long.
     `needs_reservation`: as in `StorageNeed`."""
 
-    def __init__(self, may_defer: Callable[[bytes], bool], needs_reservation: Callable[[int], bool]) -> None:
+    def __init__(self, may_defer: Callable[[bytes], bool], needs_reservation: Callable[[int, bool], bool]) -> None:
         self._may_defer = may_defer
         self._needs_reservation = needs_reservation
         self._accounts = BoundedMap[int, _Account](MOST_ACCOUNTS)  # by ino
@@ -97,10 +97,13 @@ class SendTiming:
 
     def _waits_until_filled(self, file: DirtyFile, now: float, *, is_open: bool) -> bool:
         """Whether a content now would take the space that is reserved for the complete one."""
-        if not (self._needs_reservation(file.ino) and len(file.extents) and self._may_defer(file.store_id)):
+        if file.size_bytes <= STREAM_BYTES or file.is_renamed or now >= file.unsent_since + LONGEST_SECONDS:
             return False
-        is_late = now >= file.unsent_since + LONGEST_SECONDS
-        return not is_late and _has_holes(file, self._account(file, now), 1.0 if is_open else COMPLETE_SHARE)
+        account = self._account(file, now)
+        if not (file.extents.end and _has_holes(file, account, 1.0 if is_open else COMPLETE_SHARE)):
+            return False
+        shows_gaps = file.extents.end > _filled_bytes(file, account)
+        return self._needs_reservation(file.ino, shows_gaps) and self._may_defer(file.store_id)
 
     def is_unfinished(self, ino: int, now: float) -> bool:
         """Whether the file's last content was sent lately, with holes."""
@@ -126,8 +129,7 @@ class SendTiming:
 
     def is_wasteful_download(self, file: DirtyFile, now: float) -> bool:
         """Whether an open file is a download that should stay in the journal as long as that has space."""
-        has_gaps = file.chunks.changed_bytes > file.extents.size_bytes + 2 * MAX_CHUNK_SIZE_BYTES  # beside its ends
-        if has_gaps and self._waits_until_filled(file, now, is_open=True):
+        if self._waits_until_filled(file, now, is_open=True):
             return True
         is_wasteful = file.chunks.changed_bytes > WORTH_IN_PLACE * file.extents.size_bytes
         may_wait = is_wasteful and file.in_place and len(file.records) < MOST_RECORDS and self._may_defer(file.store_id)
@@ -203,11 +205,14 @@ class SendTiming:
         return _Account(max(0, file.size_bytes - file.hole_bytes - file.extents.size_bytes))
 
 
+def _filled_bytes(file: DirtyFile, account: _Account) -> int:
+    return account.filled_bytes + file.extents.size_bytes + file.zeros_bytes
+
+
 def _has_holes(file: DirtyFile, account: _Account, complete_share: float = COMPLETE_SHARE) -> bool:
     """Judged by the account, since a stored content reveals only holes that are whole chunks."""
-    filled_bytes = account.filled_bytes + file.extents.size_bytes + file.zeros_bytes
     is_large = file.size_bytes > STREAM_BYTES
-    return is_large and not account.is_complete and filled_bytes < complete_share * file.size_bytes
+    return is_large and not account.is_complete and _filled_bytes(file, account) < complete_share * file.size_bytes
 
 
 def _is_download(file: DirtyFile, account: _Account, *, is_open: bool) -> bool:

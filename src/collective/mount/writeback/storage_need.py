@@ -159,11 +159,12 @@ class StorageNeed:
         space = self.space()
         return bool(space.total_bytes) and self.waiting_bytes + self._stored_bytes > space.free_bytes
 
-    def needs_reservation(self, ino: int) -> bool:
-        """Whether a file has reserved space, and the nodes could not store all such files once more."""
-        if ino not in self.reserved or not (space := self.space()).total_bytes:
+    def needs_reservation(self, ino: int, shows_gaps: bool) -> bool:
+        """Whether a file has reserved space and gaps, and the nodes could not store all such files again."""
+        if not self.reserved.has_gaps(ino, shows_gaps):
             return False
-        return space.free_bytes + self.reserved.left_bytes < self.reserved.promised_bytes
+        space = self.space()
+        return bool(space.total_bytes) and space.free_bytes < self.reserved.at_stake_bytes
 
     def fits(self, size_bytes: int) -> bool:
         """Whether so much more certainly fits; if not, call `wait_for_space`."""
