@@ -17,7 +17,7 @@ from collective.catalog.commit.inode_numbers import take_numbers
 from collective.core.errors import Unreachable
 from collective.core.layout import CHUNK_SIZE_BYTES, VersionLayout
 from collective.core.observe import SILENT, Observer
-from collective.mount.coordinator_interface import Author, EncryptedContent, PlainContent
+from collective.mount.coordinator_interface import Author, EncryptedContent, LeaseGrant, PlainContent
 from collective.mount.files.file_system import FileSystem
 from collective.mount.files.kernel_cache import KernelCache
 from collective.mount.journal.directory import JournalFolder
@@ -106,7 +106,7 @@ class MemoryCommitter:
         assert numbers is not None
         return numbers
 
-    async def lease_directory(self, store_id: bytes, inode: int) -> float | None:
+    async def lease_directory(self, store_id: bytes, inode: int) -> LeaseGrant | None:
         self.coordinator.check()
         key = (store_id, inode)
         async with self.coordinator.locks.setdefault(key, asyncio.Lock()):
@@ -114,7 +114,7 @@ class MemoryCommitter:
             if holder is not None and holder is not self:
                 await holder.give_up(store_id, inode)
             self.coordinator.holders[key] = self
-        return 3.0
+        return LeaseGrant()
 
     def leases_valid_until(self) -> float:
         return float("inf") if self.coordinator.reachable else 0.0

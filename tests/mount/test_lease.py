@@ -7,6 +7,7 @@ import pytest
 
 from collective.core.errors import Unreachable
 from collective.mount.changes.leases import PATIENCE_SECONDS, Leases
+from collective.mount.coordinator_interface import LeaseGrant
 
 STORE = b"s" * 32
 KEY = (STORE, 7)
@@ -19,7 +20,7 @@ class Source:
     def __init__(self) -> None:
         self.session = 1
         self.valid_until = 100.0
-        self.answers: list[float | Exception | None] = [3.0]
+        self.answers: list[LeaseGrant | Exception | None] = [LeaseGrant()]
         self.asked: list[tuple[bytes, int]] = []
         self.gate = asyncio.Event()
         self.gate.set()
@@ -27,7 +28,7 @@ class Source:
     def leases_valid_until(self) -> float:
         return self.valid_until
 
-    async def lease_directory(self, store_id: bytes, inode: int) -> float | None:
+    async def lease_directory(self, store_id: bytes, inode: int) -> LeaseGrant | None:
         self.asked.append((store_id, inode))
         await self.gate.wait()
         answer = self.answers.pop(0) if len(self.answers) > 1 else self.answers[0]
@@ -111,7 +112,7 @@ async def test_a_recall_stops_at_once_and_waits_for_what_was_changed(
 async def test_a_recall_that_overtakes_its_grant_counts(leases: Leases, source: Source, clock: Clock) -> None:
     """The coordinator granted, then recalled, and the recall is seen first: the lease is not held."""
     source.gate.clear()
-    source.answers = [3.0, None]
+    source.answers = [LeaseGrant(), None]
     acquiring = asyncio.create_task(leases.acquire((KEY,)))
     await asyncio.sleep(0)
     assert source.asked == [KEY]
@@ -152,7 +153,7 @@ async def test_who_asked_and_gave_up_holds_nobody_up(leases: Leases, source: Sou
 async def test_a_coordinator_that_is_away_is_asked_until_it_is_back(
     leases: Leases, source: Source, clock: Clock
 ) -> None:
-    source.answers = [Unreachable("away"), Unreachable("away"), 3.0]
+    source.answers = [Unreachable("away"), Unreachable("away"), LeaseGrant()]
     with pytest.raises(Unreachable):
         await leases.acquire((KEY,))
     assert await leases.retry_unreachable(lambda: leases.acquire((KEY,)))
@@ -207,7 +208,7 @@ async def test_what_was_told_before_the_lease_or_a_doubt_is_not_certain(leases: 
 
 async def test_an_answer_of_an_older_session_is_no_lease(leases: Leases, source: Source) -> None:
     source.gate.clear()
-    source.answers = [3.0, None]
+    source.answers = [LeaseGrant(), None]
     acquiring = asyncio.create_task(leases.acquire((KEY,)))
     await asyncio.sleep(0)
     source.session = 2

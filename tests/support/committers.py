@@ -9,7 +9,7 @@ from collective.catalog.commit import inode_numbers
 from collective.catalog.commit.batch import commit_operations, committed_at
 from collective.core.errors import CollectiveError, MissingChunks, Refused
 from collective.core.layout import CHUNK_SIZE_BYTES, SEGMENT_BYTES, VersionLayout
-from collective.mount.coordinator_interface import EncryptedContent, PlainContent
+from collective.mount.coordinator_interface import EncryptedContent, LeaseGrant, PlainContent
 from collective.mount.library_interface import Space
 from collective.wire import feed_pb2, submit_pb2
 
@@ -78,9 +78,9 @@ class MemoryCommitter:
         await self.hook("numbers")
         return inode_numbers.take_numbers(self.catalog.writer, store_id, count) or range(0)
 
-    async def lease_directory(self, store_id: bytes, inode: int) -> float | None:
+    async def lease_directory(self, store_id: bytes, inode: int) -> LeaseGrant | None:
         await self.hook("lease")
-        return 3.0
+        return LeaseGrant()
 
     @property
     def session(self) -> int:

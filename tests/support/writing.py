@@ -127,7 +127,7 @@ class WritingMember:
 
     def change(self, **change: object) -> submit_pb2.StagedOperation:
         operation = feed_pb2.TreeOperation(
-            id=feed_pb2.OperationId(writer=self.domain, random=os.urandom(16)),
+            id=feed_pb2.OperationId(writer=self.domain, random=os.urandom(12) + b"same"),  # as of one mount
             actor=f"client@{self.domain}",
             time_nanoseconds=int(SYSTEM.wall() * 1e9),
             **change,  # type: ignore[arg-type]

@@ -110,10 +110,12 @@ def test_a_folder_on_its_way_is_not_affected_by_another_member_with_its_number()
 
 def test_a_handover_begins_with_the_commit_of_the_removal() -> None:
     names = NameReservations(LeaseTable())
-    removal = Staged(operation={"id": {"writer": "bob"}, "unlink": {"parent": 1, "name": b"name"}})
+    his = creation("bob").operation
+    removal = Staged(operation={"id": his.id, "unlink": {"parent": 1, "name": b"name"}})
     with names.committing(STORE, [removal]):
         assert names.is_handed_over(STORE, creation("carol").operation, 0.0)
-        assert not names.is_handed_over(STORE, creation("bob").operation, 0.0)
+        assert names.is_handed_over(STORE, creation("bob").operation, 0.0), "another mount of his home"
+        assert not names.is_handed_over(STORE, his, 0.0)
 
 
 def test_a_member_has_so_many_names_at_most() -> None:

@@ -6,6 +6,7 @@ With uniformly random ids, each new row changes another page of every index, and
 import os
 
 ID_BYTES = 16
+AUTHOR_BYTES = 4  # at the end of an operation's id: the same in all operations of one mount
 CLUSTER_IDS = 256  # about what one entry names; `catalog/file_counts` recounts a cluster when one of them changes
 
 

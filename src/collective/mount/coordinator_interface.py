@@ -5,12 +5,13 @@ in tests it is a catalogue in memory. Operations and contents are complete when 
 over twice changes nothing: an operation's id is absorbed once, a chunk's id comes from its bytes.
 """
 
+import os
 from collections.abc import Awaitable, Callable, Collection, Iterable, Sequence
-from dataclasses import dataclass
-from typing import Any, Protocol
+from dataclasses import dataclass, field
+from typing import Any, NamedTuple, Protocol
 
 from collective.catalog import DataStore, VersionReference
-from collective.core.clustered_ids import new_operation_id
+from collective.core.clustered_ids import AUTHOR_BYTES, new_operation_id
 from collective.mount.library_interface import Space
 from collective.wire import control_pb2, feed_pb2, submit_pb2
 
@@ -26,15 +27,22 @@ class Author:
 
     domain: str
     actor: str
+    _id_suffix: bytes = field(default_factory=lambda: os.urandom(AUTHOR_BYTES))
 
     def operation(self, time_ns: int, **change: Any) -> feed_pb2.TreeOperation:
         """A fresh operation, made at wall time `time_ns`; its id is fixed now. `change`: such as `link=Link(…)`."""
         return feed_pb2.TreeOperation(
-            id=feed_pb2.OperationId(writer=self.domain, random=new_operation_id()),
+            id=feed_pb2.OperationId(writer=self.domain, random=new_operation_id()[:-AUTHOR_BYTES] + self._id_suffix),
             actor=self.actor,
             time_nanoseconds=time_ns,
             **change,
         )
+
+
+class LeaseGrant(NamedTuple):
+    """`is_handed_over`: a name has just been removed in the directory, which may have released a lock."""
+
+    is_handed_over: bool = False
 
 
 @dataclass(frozen=True)
@@ -132,8 +140,8 @@ class Committer(Protocol):
         are in stock and the owner is away."""
         ...
 
-    async def lease_directory(self, store_id: bytes, inode: int) -> float | None:
-        """The right to change one directory from memory: seconds of its term, None when not now.
+    async def lease_directory(self, store_id: bytes, inode: int) -> LeaseGrant | None:
+        """The right to change one directory from memory; None when not now.
 
         Held under `session` until recalled, until `leases_valid_until()` has passed, or until `session` changes.
         """

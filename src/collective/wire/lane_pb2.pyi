@@ -1573,21 +1573,25 @@ class LeaseDirectoryReply(_message.Message):
     GRANTED_FIELD_NUMBER: _builtins.int
     TERM_MILLISECONDS_FIELD_NUMBER: _builtins.int
     RETRY_MILLISECONDS_FIELD_NUMBER: _builtins.int
+    HANDED_OVER_FIELD_NUMBER: _builtins.int
     granted: _builtins.bool
     """false: not now (another mount's turn, or the coordinator just started)"""
     term_milliseconds: _builtins.int
     retry_milliseconds: _builtins.int
     """when not granted: ask again after this"""
+    handed_over: _builtins.bool
+    """a name was removed there in the last 10 s: it may have been a lock"""
     def __init__(
         self,
         *,
         granted: _builtins.bool = ...,
         term_milliseconds: _builtins.int = ...,
         retry_milliseconds: _builtins.int = ...,
+        handed_over: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["granted", b"granted", "retry_milliseconds", b"retry_milliseconds", "term_milliseconds", b"term_milliseconds"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["granted", b"granted", "handed_over", b"handed_over", "retry_milliseconds", b"retry_milliseconds", "term_milliseconds", b"term_milliseconds"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -25,29 +25,29 @@ _sym_db = _symbol_database.Default()
 from collective.wire import feed_pb2 as collective_dot_wire_dot_feed__pb2
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x1c\x63ollective/wire/submit.proto\x12\rcollective.v1\x1a\x1a\x63ollective/wire/feed.proto\"\xd5\x01\n\x0fStagedOperation\x12/\n\toperation\x18\x01 \x01(\x0b\x32\x1c.collective.v1.TreeOperation\x12%\n\x06layout\x18\x02 \x01(\x0b\x32\x15.collective.v1.Layout\x12\r\n\x05pages\x18\x03 \x03(\x0c\x12\x11\n\tkey_pages\x18\x04 \x03(\x0c\x12\x10\n\x08promised\x18\x05 \x01(\x08\x12\x19\n\x11\x63ontent_discarded\x18\x06 \x01(\x08\x12\x1b\n\x13refused_nanoseconds\x18\x07 \x01(\x03\"\x8d\x01\n\rSubmitRequest\x12\x10\n\x08store_id\x18\x01 \x01(\x0c\x12\x32\n\noperations\x18\x02 \x03(\x0b\x32\x1e.collective.v1.StagedOperation\x12\r\n\x05\x65xact\x18\x03 \x01(\x08\x12\r\n\x05shown\x18\x04 \x01(\x08\x12\x18\n\x10\x63\x61n_upload_again\x18\x05 \x01(\x08\"h\n\x10OperationOutcome\x12\'\n\x07outcome\x18\x01 \x01(\x0e\x32\x16.collective.v1.Outcome\x12\x0e\n\x06reason\x18\x02 \x01(\t\x12\x0c\n\x04name\x18\x03 \x01(\x0c\x12\r\n\x05\x65rrno\x18\x04 \x01(\r\"\x81\x01\n\x0bSubmitReply\x12\x31\n\x08outcomes\x18\x01 \x03(\x0b\x32\x1f.collective.v1.OperationOutcome\x12)\n\x08position\x18\x02 \x01(\x0b\x32\x17.collective.v1.Position\x12\x14\n\x0cupload_again\x18\x03 \x03(\x0c\"6\n\x13LeaseNumbersRequest\x12\x10\n\x08store_id\x18\x01 \x01(\x0c\x12\r\n\x05\x63ount\x18\x02 \x01(\r\"1\n\x11LeaseNumbersReply\x12\r\n\x05\x66irst\x18\x01 \x01(\x04\x12\r\n\x05\x63ount\x18\x02 \x01(\r\"\x98\x01\n\x12ReserveNameRequest\x12\x10\n\x08store_id\x18\x01 \x01(\x0c\x12/\n\toperation\x18\x02 \x01(\x0b\x32\x1c.collective.v1.TreeOperation\x12\x10\n\x08given_up\x18\x03 \x01(\x08\x12-\n\x07removal\x18\x04 \x01(\x0b\x32\x1c.collective.v1.TreeOperation\"2\n\x10ReserveNameReply\x12\x0f\n\x07granted\x18\x01 \x01(\x08\x12\r\n\x05taken\x18\x02 \x01(\x08*b\n\x07Outcome\x12\x17\n\x13OUTCOME_UNSPECIFIED\x10\x00\x12\x0b\n\x07\x41PPLIED\x10\x01\x12\x0c\n\x08\x43ONFLICT\x10\x02\x12\n\n\x06STAGED\x10\x03\x12\x0b\n\x07REFUSED\x10\x04\x12\n\n\x06MISSED\x10\x05\x62\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x1c\x63ollective/wire/submit.proto\x12\rcollective.v1\x1a\x1a\x63ollective/wire/feed.proto\"\xd5\x01\n\x0fStagedOperation\x12/\n\toperation\x18\x01 \x01(\x0b\x32\x1c.collective.v1.TreeOperation\x12%\n\x06layout\x18\x02 \x01(\x0b\x32\x15.collective.v1.Layout\x12\r\n\x05pages\x18\x03 \x03(\x0c\x12\x11\n\tkey_pages\x18\x04 \x03(\x0c\x12\x10\n\x08promised\x18\x05 \x01(\x08\x12\x19\n\x11\x63ontent_discarded\x18\x06 \x01(\x08\x12\x1b\n\x13refused_nanoseconds\x18\x07 \x01(\x03\"\x8d\x01\n\rSubmitRequest\x12\x10\n\x08store_id\x18\x01 \x01(\x0c\x12\x32\n\noperations\x18\x02 \x03(\x0b\x32\x1e.collective.v1.StagedOperation\x12\r\n\x05\x65xact\x18\x03 \x01(\x08\x12\r\n\x05shown\x18\x04 \x01(\x08\x12\x18\n\x10\x63\x61n_upload_again\x18\x05 \x01(\x08\"}\n\x10OperationOutcome\x12\'\n\x07outcome\x18\x01 \x01(\x0e\x32\x16.collective.v1.Outcome\x12\x0e\n\x06reason\x18\x02 \x01(\t\x12\x0c\n\x04name\x18\x03 \x01(\x0c\x12\r\n\x05\x65rrno\x18\x04 \x01(\r\x12\x13\n\x0bhanded_over\x18\x05 \x01(\x08\"\x81\x01\n\x0bSubmitReply\x12\x31\n\x08outcomes\x18\x01 \x03(\x0b\x32\x1f.collective.v1.OperationOutcome\x12)\n\x08position\x18\x02 \x01(\x0b\x32\x17.collective.v1.Position\x12\x14\n\x0cupload_again\x18\x03 \x03(\x0c\"6\n\x13LeaseNumbersRequest\x12\x10\n\x08store_id\x18\x01 \x01(\x0c\x12\r\n\x05\x63ount\x18\x02 \x01(\r\"1\n\x11LeaseNumbersReply\x12\r\n\x05\x66irst\x18\x01 \x01(\x04\x12\r\n\x05\x63ount\x18\x02 \x01(\r\"\x98\x01\n\x12ReserveNameRequest\x12\x10\n\x08store_id\x18\x01 \x01(\x0c\x12/\n\toperation\x18\x02 \x01(\x0b\x32\x1c.collective.v1.TreeOperation\x12\x10\n\x08given_up\x18\x03 \x01(\x08\x12-\n\x07removal\x18\x04 \x01(\x0b\x32\x1c.collective.v1.TreeOperation\"2\n\x10ReserveNameReply\x12\x0f\n\x07granted\x18\x01 \x01(\x08\x12\r\n\x05taken\x18\x02 \x01(\x08*b\n\x07Outcome\x12\x17\n\x13OUTCOME_UNSPECIFIED\x10\x00\x12\x0b\n\x07\x41PPLIED\x10\x01\x12\x0c\n\x08\x43ONFLICT\x10\x02\x12\n\n\x06STAGED\x10\x03\x12\x0b\n\x07REFUSED\x10\x04\x12\n\n\x06MISSED\x10\x05\x62\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
 _builder.BuildTopDescriptorsAndMessages(DESCRIPTOR, 'collective.wire.submit_pb2', _globals)
 if not _descriptor._USE_C_DESCRIPTORS:
   DESCRIPTOR._loaded_options = None
-  _globals['_OUTCOME']._serialized_start=987
-  _globals['_OUTCOME']._serialized_end=1085
+  _globals['_OUTCOME']._serialized_start=1008
+  _globals['_OUTCOME']._serialized_end=1106
   _globals['_STAGEDOPERATION']._serialized_start=76
   _globals['_STAGEDOPERATION']._serialized_end=289
   _globals['_SUBMITREQUEST']._serialized_start=292
   _globals['_SUBMITREQUEST']._serialized_end=433
   _globals['_OPERATIONOUTCOME']._serialized_start=435
-  _globals['_OPERATIONOUTCOME']._serialized_end=539
-  _globals['_SUBMITREPLY']._serialized_start=542
-  _globals['_SUBMITREPLY']._serialized_end=671
-  _globals['_LEASENUMBERSREQUEST']._serialized_start=673
-  _globals['_LEASENUMBERSREQUEST']._serialized_end=727
-  _globals['_LEASENUMBERSREPLY']._serialized_start=729
-  _globals['_LEASENUMBERSREPLY']._serialized_end=778
-  _globals['_RESERVENAMEREQUEST']._serialized_start=781
-  _globals['_RESERVENAMEREQUEST']._serialized_end=933
-  _globals['_RESERVENAMEREPLY']._serialized_start=935
-  _globals['_RESERVENAMEREPLY']._serialized_end=985
+  _globals['_OPERATIONOUTCOME']._serialized_end=560
+  _globals['_SUBMITREPLY']._serialized_start=563
+  _globals['_SUBMITREPLY']._serialized_end=692
+  _globals['_LEASENUMBERSREQUEST']._serialized_start=694
+  _globals['_LEASENUMBERSREQUEST']._serialized_end=748
+  _globals['_LEASENUMBERSREPLY']._serialized_start=750
+  _globals['_LEASENUMBERSREPLY']._serialized_end=799
+  _globals['_RESERVENAMEREQUEST']._serialized_start=802
+  _globals['_RESERVENAMEREQUEST']._serialized_end=954
+  _globals['_RESERVENAMEREPLY']._serialized_start=956
+  _globals['_RESERVENAMEREPLY']._serialized_end=1006
 # @@protoc_insertion_point(module_scope)

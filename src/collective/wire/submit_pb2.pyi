@@ -159,6 +159,7 @@ class OperationOutcome(_message.Message):
     REASON_FIELD_NUMBER: _builtins.int
     NAME_FIELD_NUMBER: _builtins.int
     ERRNO_FIELD_NUMBER: _builtins.int
+    HANDED_OVER_FIELD_NUMBER: _builtins.int
     outcome: Global___Outcome.ValueType
     reason: _builtins.str
     """for people, when not APPLIED"""
@@ -166,6 +167,8 @@ class OperationOutcome(_message.Message):
     """CONFLICT: the name it is kept under"""
     errno: _builtins.int
     """MISSED, REFUSED: what a file system answers (EEXIST, ENOENT, EACCES …)"""
+    handed_over: _builtins.bool
+    """of a compare-and-set: another writer removed its new name in the last 10 s"""
     def __init__(
         self,
         *,
@@ -173,10 +176,11 @@ class OperationOutcome(_message.Message):
         reason: _builtins.str = ...,
         name: _builtins.bytes = ...,
         errno: _builtins.int = ...,
+        handed_over: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["errno", b"errno", "name", b"name", "outcome", b"outcome", "reason", b"reason"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["errno", b"errno", "handed_over", b"handed_over", "name", b"name", "outcome", b"outcome", "reason", b"reason"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -34,7 +34,7 @@ from collective.core.sizes import MIB
 from collective.core.tasks import is_set_within
 from collective.daemon.library_client import ReadSide, dial_own_coordinator
 from collective.daemon.mount.uploads import Uploader
-from collective.mount.coordinator_interface import EncryptedContent, LeaseHolder, PlainContent
+from collective.mount.coordinator_interface import EncryptedContent, LeaseGrant, LeaseHolder, PlainContent
 from collective.mount.library_interface import Space
 from collective.net.calls import (
     AWAIT_LEVEL,
@@ -170,7 +170,7 @@ class CoordinatorClient:
         reply = await self._ask(LEASE_OWN_NUMBERS, request)
         return range(reply.first, reply.first + reply.count)
 
-    async def lease_directory(self, store_id: bytes, inode: int) -> float | None:
+    async def lease_directory(self, store_id: bytes, inode: int) -> LeaseGrant | None:
         with self._calling():
             if self._resting is not None:  # else the coordinator might take this lease back with the others
                 await asyncio.wait([self._resting])
@@ -179,7 +179,7 @@ class CoordinatorClient:
             request = lane_pb2.LeaseDirectoryRequest(store_id=store_id, inode=inode)
             with _closing_as_outage(connection):
                 reply = await LEASE_DIRECTORY.ask(connection, request, CALL_TIMEOUT_SECONDS)
-        return reply.term_milliseconds / 1000 if reply.granted and connection is self._connection else None
+        return LeaseGrant(reply.handed_over) if reply.granted and connection is self._connection else None
 
     def leases_valid_until(self) -> float:
         return self._valid_until

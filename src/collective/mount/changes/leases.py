@@ -67,6 +67,8 @@ class Leases:
         self._held = BoundedMap[DirectoryKey, _HeldLease](MAXIMUM_HELD)  # granted in that session
         self._asking: dict[DirectoryKey, asyncio.Future[None]] = {}
         self._recalled: set[DirectoryKey] = set()  # of those, before the answer came
+        self.handed_over = BoundedMap[DirectoryKey, bool](MAXIMUM_HELD)
+        """Directories, leased or not, in which the next exclusive creation may take a lock that others have released."""
         self.on_granted: Callable[[bytes, int], None] = lambda store_id, inode: None
 
     @property
@@ -115,10 +117,12 @@ class Leases:
         asking = self._asking[key] = asyncio.get_running_loop().create_future()
         session = self._committer.session
         try:
-            term_seconds = await self._committer.lease_directory(*key)
+            grant = await self._committer.lease_directory(*key)
             self._follow_session()
-            if term_seconds is not None and key not in self._recalled and session == self._session:
+            if grant is not None and key not in self._recalled and session == self._session:
                 self._held.setdefault(key, _HeldLease(self._now()))
+                if grant.is_handed_over:
+                    self.handed_over[key] = True
                 self.on_granted(*key)
         finally:
             self._recalled.discard(key)

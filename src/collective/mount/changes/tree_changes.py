@@ -8,6 +8,7 @@ import asyncio
 import errno
 import stat
 from collections.abc import Callable, Sequence
+from contextlib import suppress
 from typing import Protocol
 
 from collective.catalog.commit.preconditions import expectation_of
@@ -15,7 +16,7 @@ from collective.catalog.models import DataStore, Node
 from collective.catalog.tree.operations import ROOT_NUMBER
 from collective.core.address import MAX_NAME_BYTES
 from collective.core.bounded_map import BoundedMap
-from collective.core.errors import NotFound
+from collective.core.errors import CollectiveError, NotFound
 from collective.mount.changes.commit_policy import Commits, Planned
 from collective.mount.changes.leases import DirectoryKey, Leases
 from collective.mount.changes.operations import (
@@ -37,6 +38,7 @@ from collective.wire import feed_pb2
 
 MAXIMUM_TARGET_BYTES = 4095
 MOST_NOT_EMPTY = 256  # directories that programs are emptying at one time
+DOT_LOCK = b".lock"  # after a file's name, that of its lock file
 SEEN_POLLS = 200
 SHOWN_POLL_SECONDS = 0.01  # between two checks whether a compare-and-set change is in the database
 
@@ -46,6 +48,7 @@ class FilesByIno(Contents, Protocol):
 
     def is_open(self, ino: int) -> bool: ...
     def close_flushed(self, ino: int) -> None: ...
+    async def lock_taken(self, guarded_ino: int, *, is_handover: bool) -> None: ...
 
 
 class TreeChanges:
@@ -119,6 +122,8 @@ class TreeChanges:
         self._leases.added(key, name)
         if stat.S_ISDIR(made.mode):
             self._leases.made((store.feed_id, number), key)
+        if exclusive:
+            await self._lock_taken(key, parent_ino, name)
         assert done is not None
         return await self._wait_for_inode(ino, done.id)
 
@@ -147,7 +152,16 @@ class TreeChanges:
 
         await self._commits.commit(store, lambda: (key,), plan, exclusive=True)
         self._leases.added(key, name)
+        await self._lock_taken(key, parent_ino, name)
         return self._view.get(ino)
+
+    async def _lock_taken(self, key: DirectoryKey, parent_ino: int, name: bytes) -> None:
+        """A name that was created exclusively may be a lock, whose holder has to see what the last one wrote."""
+        guarded_ino = 0
+        if name.endswith(DOT_LOCK):
+            with suppress(CollectiveError):
+                guarded_ino = self._view.lookup(parent_ino, name.removesuffix(DOT_LOCK)).ino
+        await self._files.lock_taken(guarded_ino, is_handover=self._leases.handed_over.pop(key, False))
 
     async def remove(self, parent_ino: int, name: bytes, *, of_directory: bool) -> Node:
         """Unlink, rmdir. Returns the node as it was."""

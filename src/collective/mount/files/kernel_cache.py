@@ -238,12 +238,13 @@ class KernelCache:
                     if stale.stale_for in (None, cached[0]):
                         self._lost_a_name[cached[0]] = _NameLoss(began)
 
-    def stale(self, now: float) -> Iterator[Invalidation | None]:
-        """Stale entries, to be dropped by the kernel; None for each comparison, so that the caller can pause."""
+    def stale(self, now: float, *, all_nodes: bool = False) -> Iterator[Invalidation | None]:
+        """Stale entries, to be dropped by the kernel; None for each comparison, so that the caller can pause.
+        `all_nodes`: also compare the attributes that are not due."""
         self._forget(now)
         # once for each directory: a change after its lease's end starts another comparison
         certain = cache(lambda ino: self.certain_since(ino) if ino else inf)
-        all_nodes = now >= self._attributes_due
+        all_nodes = all_nodes or now >= self._attributes_due
         if all_nodes:
             self._attributes_due = now + ATTRIBUTES_SECONDS
         nodes: dict[int, Node] = {}

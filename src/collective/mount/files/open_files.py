@@ -78,7 +78,7 @@ class OpenedFile(NamedTuple):
 
 class OpenFiles:
     """All open files of a mount. `written` is None where nothing can be written. A session with the kernel sets
-    `is_locked`, `invalidate`, `invalidations_of` and `revalidate`."""
+    `is_locked`, `invalidate`, `invalidations_of`, `revalidate` and `catch_up`."""
 
     def __init__(
         self,
@@ -108,11 +108,38 @@ class OpenFiles:
         """Has the kernel drop a name, attributes or pages."""
         self.invalidations_of: Callable[[int], list[asyncio.Future[None]]] = lambda ino: []
         self.revalidate: Callable[[Iterable[bytes]], Coroutine[None, None, None]] | None = None
+        self.catch_up: Callable[[Iterable[Invalidation | None]], Coroutine[None, None, None]] | None = None
 
     async def names_changed(self, names: Iterable[bytes]) -> None:
         """A command has moved or removed these: the next program must not find them in the kernel's cache."""
         if self.revalidate is not None:
             await asyncio.wait({self._invalidations.start(self.revalidate(names))}, timeout=REVALIDATE_SECONDS)
+
+    async def lock_taken(self, guarded_ino: int, *, is_handover: bool) -> None:
+        """Show a lock file's new holder the present state of the file that it is named after (0: none), and after a
+        handover that of all files. The wait is limited: a page may be on its way from a silent home."""
+        if is_handover or guarded_ino in self._open:
+            showing = self._invalidations.start(self._show_present(guarded_ino, is_handover=is_handover))
+            await asyncio.wait({showing}, timeout=REVALIDATE_SECONDS)
+
+    async def _show_present(self, guarded_ino: int, *, is_handover: bool) -> None:
+        """Open files switch at once: if their program locked them before its next read, that would pin the old content.
+        The guarded file does even if it is locked, since mail programs call fcntl(2) first."""
+        if is_handover and self.catch_up is not None:
+            await self.catch_up(self.stale())
+        for opened in [one for one in self._open.values() if is_handover or one.ino == guarded_ino]:
+            with suppress(CollectiveError):  # removed, or not readable: its content is the one it had
+                size_bytes = self._view.get(opened.ino).size_bytes
+                while (growth := opened.growth) and growth.shown_bytes < size_bytes and growth.task:
+                    await asyncio.wait({growth.task})
+                if opened.is_pinned:  # or a program that locks it next would read parts of both contents
+                    await self.invalidate(Invalidation(opened.ino))
+                if not opened.handles or self._dirty(opened.ino) is not None:
+                    continue
+                is_old = opened.key != self._key(self._view.content(self._view.get(opened.ino)))
+                if is_old and (opened.ino == guarded_ino or not self.is_locked(opened.ino)):
+                    self._unpin(opened)
+                    await self.invalidate(Invalidation(opened.ino))
 
     async def drop_name(self, name: Invalidation, *, holds_inode: bool) -> None:
         """Have the kernel drop a name, for which it locks the folder. A request that `holds_inode` waits only briefly:
@@ -132,7 +159,7 @@ class OpenFiles:
 
     async def stop(self) -> None:
         """Cancel all invalidations, and start no more."""
-        self.revalidate, self.invalidate = None, _nothing_cached
+        self.revalidate, self.catch_up, self.invalidate = None, None, _nothing_cached
         await self._invalidations.cancel()
 
     def is_open(self, ino: int) -> bool:
@@ -339,7 +366,7 @@ class OpenFiles:
                 self._unpin(opened)
 
     def _unpin(self, opened: OpenInode) -> None:
-        """Switch to the library's present content. The lock must be gone, and the kernel must drop its pages."""
+        """Switch to the library's present content. The kernel must drop its pages."""
         opened.is_pinned = False
         with suppress(NotFound):
             opened.node = self._view.get(opened.ino)

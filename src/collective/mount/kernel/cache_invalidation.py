@@ -1,11 +1,11 @@
 """Makes the kernel drop what it has cached and what a change has made stale."""
 
 import asyncio
-from collections.abc import AsyncIterator, Callable, Iterable
+from collections.abc import AsyncIterator, Callable, Iterable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import asynccontextmanager
 from dataclasses import dataclass, field
-from itertools import islice
+from itertools import chain, islice
 from operator import length_hint
 
 from collective.core.observe import Observer
@@ -39,12 +39,14 @@ class Invalidator:
     note: Callable[[Invalidation], None]
     observer: Observer
     on_change: Callable[[], None] = lambda: None  # called before anything is compared
+    late_names: Tasks = field(default_factory=Tasks)  # what `catch_up` has left to do
     _changed: asyncio.Event = field(default_factory=asyncio.Event)
     _batches: dict[asyncio.Future[None], list[Invalidation]] = field(default_factory=dict)
     _sending: Tasks = field(default_factory=Tasks)
 
     async def stop(self) -> None:
         """No invalidation is in flight when this returns."""
+        await self.late_names.cancel()
         await self._sending.cancel()
 
     async def follow_changes(self, names: Names, changes: AsyncIterator[object] | None) -> None:
@@ -84,6 +86,29 @@ class Invalidator:
     async def revalidate(self, names: Iterable[bytes]) -> None:
         """Have the kernel forget stale entries with these names now."""
         await self._invalidate_stale(self.kernel_cache.stale_named(set(names)))
+
+    async def catch_up(self, stale_pages: Iterable[Invalidation | None]) -> None:
+        """Have the kernel forget all stale attributes and pages now, during a request that holds a folder.
+
+        Dropping a name needs its folder, so names are left to `late_names`. Their folders' attributes are dropped
+        instead: the kernel asks for those before it looks up a name there, and that request can wait.
+        Source: fuse_reverse_inval_entry and fuse_permission in the kernel's fs/fuse/dir.c.
+        """
+        names: list[Invalidation] = []
+
+        def inodes() -> Iterator[Invalidation | None]:
+            for stale in chain(self.kernel_cache.stale(asyncio.get_running_loop().time(), all_nodes=True), stale_pages):
+                if stale is not None and stale.name is not None:
+                    names.append(stale)
+                yield stale if stale is None or stale.name is None else None
+            yield from {Invalidation(name.ino, attributes_only=True) for name in names}
+            # what another comparison has found is not found again, and may be queued behind a name
+            yield from {one for batch in self._batches.values() for one in batch if one.name is None}
+
+        self.on_change()
+        await self._invalidate_stale(inodes(), BATCH_SECONDS)
+        if names:
+            self.late_names.start(self.invalidate(*names))
 
     def under_way(self, ino: int) -> list[asyncio.Future[None]]:
         """The batches that are about to invalidate this inode's attributes. Each is done after BATCH_SECONDS at

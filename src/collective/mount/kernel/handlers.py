@@ -26,6 +26,7 @@ from collective.core.bounded_map import BoundedMap
 from collective.core.disk_errors import READ_ONLY
 from collective.core.errors import CollectiveError, Misconfigured, NotFound, codes_of
 from collective.core.observe import Observer
+from collective.core.tasks import Tasks
 from collective.mount.changes.operations import AttributeChange, NewInode
 from collective.mount.files.file_system import FileSystem
 from collective.mount.files.open_files import OpenedFile
@@ -39,6 +40,8 @@ BLOCK_BYTES = 4096
 FILE_HANDLE_CALLS = ("read", "write", "flush", "fsync", "release")
 REFUSALS = (errno.EACCES, errno.EPERM, errno.EDQUOT, errno.ENOSPC, errno.EFBIG)
 LOG_AGAIN_SECONDS = 60.0
+LATE_NAMES_SECONDS = 1.0  # the request that waits for them may itself hold their folder
+MOST_LOCK_HOLDERS = 256  # threads that have yet to wait so
 MOST_LOGGED = 1000  # reasons that are remembered
 READ_BLOCK_BYTES = 1 << 20  # st_blksize: what `cp` and `cat` read at a time
 
@@ -107,6 +110,8 @@ class Operations(pyfuse3.Operations):
         self.deadlines = Deadlines(settings.deadline_seconds)
         self.read_deadlines = Deadlines(settings.deadline_seconds + settings.away_seconds)
         self.direct_io = DirectIo()
+        self.late_names = Tasks()  # see `Invalidator.catch_up`
+        self._lock_holders = BoundedMap[int, bool](MOST_LOCK_HOLDERS)  # by thread id
         self._interrupts = Interrupts()
         self._logged_at = BoundedMap[tuple[str, str], float](MOST_LOGGED)
         self._files = files
@@ -184,8 +189,10 @@ class Operations(pyfuse3.Operations):
             await self._files.preparation.folder(parent, name)
         return self._attributes(self._files.lookup(parent, name, ctx.pid))
 
-    @_at_once
-    def getattr(self, inode: int, ctx: pyfuse3.RequestContext) -> pyfuse3.EntryAttributes:
+    @_in_time
+    async def getattr(self, inode: int, ctx: pyfuse3.RequestContext) -> pyfuse3.EntryAttributes:
+        if self._lock_holders.pop(ctx.pid, False):
+            await self.late_names.ended(LATE_NAMES_SECONDS)
         return self._attributes(self._files.getattr(self._ino(inode), ctx.pid))
 
     @_at_once
@@ -228,12 +235,14 @@ class Operations(pyfuse3.Operations):
         self, parent: int, name: bytes, mode: int, ctx: pyfuse3.RequestContext, target: bytes = b"", rdev: int = 0
     ) -> pyfuse3.EntryAttributes:
         new = NewInode(mode, ctx.uid, ctx.gid, rdev, target)
-        return self._entry(parent, name, await self._files.make(self._ino(parent), name, new))
+        return self._entry(parent, name, await self._files.make(self._ino(parent), name, new), ctx.pid)
 
     @_in_time
-    async def link(self, inode: int, new_parent_inode: int, new_name: bytes, ctx: object) -> pyfuse3.EntryAttributes:
+    async def link(
+        self, inode: int, new_parent_inode: int, new_name: bytes, ctx: pyfuse3.RequestContext
+    ) -> pyfuse3.EntryAttributes:
         node = await self._files.link(self._ino(inode), self._ino(new_parent_inode), new_name)
-        return self._entry(new_parent_inode, new_name, node)
+        return self._entry(new_parent_inode, new_name, node, ctx.pid)
 
     @_in_time
     async def unlink(self, parent_inode: int, name: bytes, ctx: object) -> None:
@@ -353,7 +362,8 @@ class Operations(pyfuse3.Operations):
         new = NewInode(stat.S_IFREG | stat.S_IMODE(mode), ctx.uid, ctx.gid)
         direct = os.O_DIRECT if self.direct_io.suits(flags) else 0
         opened, node = await self._files.create(self._ino(parent_inode), name, new, flags | direct)
-        return self._file_info(opened, flags, ctx.pid, direct=bool(direct)), self._entry(parent_inode, name, node)
+        entry = self._entry(parent_inode, name, node, ctx.pid)
+        return self._file_info(opened, flags, ctx.pid, direct=bool(direct)), entry
 
     @_in_time
     async def open(self, inode: int, flags: int, ctx: pyfuse3.RequestContext) -> pyfuse3.FileInfo:
@@ -406,8 +416,10 @@ class Operations(pyfuse3.Operations):
         self._interrupts.openers.pop(fh, None)
         self._files.release(fh)
 
-    def _entry(self, parent: int, name: bytes, node: Node) -> pyfuse3.EntryAttributes:
+    def _entry(self, parent: int, name: bytes, node: Node, thread: int) -> pyfuse3.EntryAttributes:
         """The reply for a new name. The kernel may cache the name only if it still refers to this inode."""
+        if self.late_names:
+            self._lock_holders[thread] = True
         found = self._attributes(node)
         if self._files.standing(self._ino(parent), name, node.ino) is None:
             found.entry_timeout = 0

@@ -85,6 +85,7 @@ async def run_mount(
             now = asyncio.get_running_loop().time
             file_system = FileSystem(names, files, kernel_cache, now, library.space, changes)
             operations = Operations(file_system, settings, observer)
+            operations.late_names = invalidator.late_names
             watch = DeviceWatch(
                 pyfuse3.asyncio.ClosedResourceError, lambda: operations.is_waiting or reader.is_fetching
             )
@@ -173,7 +174,7 @@ async def _serving(
     serving = asyncio.ensure_future(pyfuse3.main(min_tasks=IDLE_WORKERS, max_tasks=MAXIMUM_WORKERS))
     following = invalidator.follow_changes(library.names, library.changes), invalidator.follow_open_files(files.stale)
     keeper = asyncio.create_task(run_all(following))
-    files.revalidate = invalidator.revalidate
+    files.revalidate, files.catch_up = invalidator.revalidate, invalidator.catch_up
     try:
         yield serving
     finally:

@@ -381,8 +381,12 @@ class CommitService:
 
         with self.reservations.committing(store_id, operations, compare_and_set=first.compare_and_set) as reserved:
             outcomes, position = await self.catalog.write(commit)
+        now = self.catalog.clock.monotonic()
+        for change, outcome in zip(operations, outcomes, strict=True) if first.compare_and_set else ():
+            if outcome.outcome == submit_pb2.APPLIED:
+                outcome.handed_over = self.reservations.is_handed_over(store_id, change.operation, now)
         is_committed = (one.outcome in (submit_pb2.APPLIED, submit_pb2.CONFLICT) for one in outcomes)
-        self.reservations.note_removals(store_id, compress(operations, is_committed), self.catalog.clock.monotonic())
+        self.reservations.note_removals(store_id, compress(operations, is_committed), now)
         if position is not None:
             self.catalog.observer.debug(
                 "change.committed",

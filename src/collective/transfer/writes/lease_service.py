@@ -112,7 +112,11 @@ class LeaseService:
                 if not self._marked:
                     self._set_mark(out=True)
                 self._recall_oldest(session)
-                return lane_pb2.LeaseDirectoryReply(granted=True, term_milliseconds=int(TERM_SECONDS * 1000))
+                return lane_pb2.LeaseDirectoryReply(
+                    granted=True,
+                    term_milliseconds=int(TERM_SECONDS * 1000),
+                    handed_over=self.table.is_handed_over(directory, now),
+                )
             if answer.lapsed:
                 raise _lapsed()
             if answer.recall is None and answer.retry_seconds > WAIT_SECONDS:

@@ -26,6 +26,9 @@ from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass, field
 from itertools import islice
+from math import inf
+
+from collective.core.bounded_map import BoundedMap
 
 TERM_SECONDS = 3.0  # docs/protocol/leases.md, what it costs
 REST_TERM_SECONDS = 12.0  # of a session without leases: no other mount waits for its end
@@ -33,6 +36,8 @@ MINIMUM_HOLD_SECONDS = 0.010  # against two mounts that take a directory from ea
 BUSY_RETRY_SECONDS = 0.010
 LEASES_PER_SESSION = 8192  # then the oldest are recalled; a mount rarely changes more directories at once
 RECALLED_SHARE = 32  # at that limit, one in so many: a call for each lease would add a tenth to the cost of a file
+RELEASED_SECONDS = 10.0  # by then the entry of a removal has reached the other homes
+RELEASED_NAMES = 4096
 
 Directory = tuple[bytes, int]
 """(store id, inode number within the store)"""
@@ -68,6 +73,7 @@ class LeaseTable:
         self._recalled: set[Directory] = set()
         self._busy: Counter[Directory] = Counter()
         self._wanted: Counter[Directory] = Counter()
+        self.removed_at = BoundedMap[Directory, float](RELEASED_NAMES)  # when each last lost a name
 
     # ------------------------------------------------------------ sessions
 
@@ -137,6 +143,10 @@ class LeaseTable:
     def is_wanted(self, directory: Directory) -> bool:
         """Whether a mount waits for its lease."""
         return directory in self._wanted
+
+    def is_handed_over(self, directory: Directory, now: float) -> bool:
+        """Whether a name has just been removed there. It may be a lock, which the lease's next holder takes."""
+        return now < self.removed_at.get(directory, -inf) + RELEASED_SECONDS
 
     def is_left_alone(self, directory: Directory, now: float) -> bool:
         """Whether no mount changes the directory from memory, or waits to do so."""
@@ -225,7 +235,7 @@ class LeaseTable:
 
     def _lapse(self, session: int) -> None:
         state = self._sessions[session]
-        state.expires = float("-inf")
+        state.expires = -inf
         self._drop_leases(state)
         if not state.connected:
             del self._sessions[session]

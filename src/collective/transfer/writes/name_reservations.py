@@ -22,7 +22,8 @@ from dataclasses import dataclass
 from collective.catalog.commit.preconditions import ReservedNames, named_places, new_name
 from collective.core.address import MAX_NAME_BYTES
 from collective.core.bounded_map import BoundedMap
-from collective.transfer.writes.lease_table import Directory, LeaseTable
+from collective.core.clustered_ids import AUTHOR_BYTES
+from collective.transfer.writes.lease_table import RELEASED_NAMES, RELEASED_SECONDS, Directory, LeaseTable
 from collective.wire import feed_pb2, submit_pb2
 
 RESERVED_SECONDS = 15.0
@@ -31,8 +32,8 @@ when the other home is gone."""
 
 NAMES_PER_MEMBER = 1024  # beyond so many reservations, a member creates names by compare-and-set changes
 
-RELEASED_SECONDS = 10.0  # by then the entry of a removal has reached the other homes
-RELEASED_NAMES = 4096
+Author = tuple[str, bytes]
+"""(member domain, the end of an operation's id), which tells that member's mounts apart"""
 
 
 @dataclass(frozen=True)
@@ -59,8 +60,8 @@ class NameReservations:
         self._made: set[tuple[str, bytes, int]] = set()  # (writer, store id, number) of inodes on their way
         self._counts: Counter[str] = Counter()
         self._committing: set[tuple[bytes, tuple[int, bytes]]] = set()
-        self._removing: dict[bytes, dict[tuple[int, bytes], str]] = {}  # by store id: of its one running commit
-        self._released = BoundedMap[tuple[bytes, tuple[int, bytes]], tuple[str, float]](RELEASED_NAMES)  # writer, time
+        self._removing: dict[bytes, dict[tuple[int, bytes], Author]] = {}  # by store id: of its one running commit
+        self._released = BoundedMap[tuple[bytes, tuple[int, bytes]], tuple[Author, float]](RELEASED_NAMES)
 
     def __len__(self) -> int:
         return len(self._reservations)
@@ -107,17 +108,18 @@ class NameReservations:
 
     def note_removals(self, store_id: bytes, operations: Iterable[submit_pb2.StagedOperation], now: float) -> None:
         """Remember the names that committed operations have removed."""
-        for (parent, name), writer in _removals(operations).items():
-            self._released[store_id, (parent, name[:MAX_NAME_BYTES])] = writer, now
+        for (parent, name), author in _removals(operations).items():
+            self._released[store_id, (parent, name[:MAX_NAME_BYTES])] = author, now
+            self._leases.removed_at[store_id, parent] = now
 
     def is_handed_over(self, store_id: bytes, operation: feed_pb2.TreeOperation, now: float) -> bool:
-        """Whether another member has just removed the name. It may be a lock, whose next holder has to see what the
+        """Whether another mount has just removed the name. It may be a lock, whose next holder has to see what the
         last one wrote: a mount waits for that after a compare-and-set, not after a reservation."""
         place = new_name(operation) or (0, b"")
-        if self._removing.get(store_id, {}).get(place) not in (None, operation.id.writer):
+        if self._removing.get(store_id, {}).get(place) not in (None, _author(operation)):
             return True  # the database shows a commit before its outcomes are known here
-        writer, removed_at = self._released.get((store_id, place), ("", -math.inf))
-        return writer != operation.id.writer and now < removed_at + RELEASED_SECONDS
+        author, removed_at = self._released.get((store_id, place), (None, -math.inf))
+        return author != _author(operation) and now < removed_at + RELEASED_SECONDS
 
     def end(self, writer: str, random: bytes) -> None:
         """The operation with that id is committed, given up or too late. May be repeated."""
@@ -167,7 +169,11 @@ class NameReservations:
             del self._removing[store_id]
 
 
-def _removals(operations: Iterable[submit_pb2.StagedOperation]) -> dict[tuple[int, bytes], str]:
-    """(parent, name) -> the writer that unlinks it or renames it away."""
+def _author(operation: feed_pb2.TreeOperation) -> Author:
+    return operation.id.writer, operation.id.random[-AUTHOR_BYTES:]
+
+
+def _removals(operations: Iterable[submit_pb2.StagedOperation]) -> dict[tuple[int, bytes], Author]:
+    """(parent, name) -> who unlinks it or renames it away."""
     removals = (one.operation for one in operations if one.operation.WhichOneof("change") in ("unlink", "rename"))
-    return {named_places(operation)[0]: operation.id.writer for operation in removals}
+    return {named_places(operation)[0]: _author(operation) for operation in removals}
