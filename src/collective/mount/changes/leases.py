@@ -68,7 +68,7 @@ class Leases:
         self._asking: dict[DirectoryKey, asyncio.Future[None]] = {}
         self._recalled: set[DirectoryKey] = set()  # of those, before the answer came
         self.handed_over = BoundedMap[DirectoryKey, bool](MAXIMUM_HELD)
-        """Directories, leased or not, in which the next exclusive creation may take a lock that others have released."""
+        """Directories, leased or not, whose next exclusive creation may take a lock that others have released."""
         self.on_granted: Callable[[bytes, int], None] = lambda store_id, inode: None
 
     @property

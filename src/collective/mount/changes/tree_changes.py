@@ -47,7 +47,7 @@ class FilesByIno(Contents, Protocol):
     """What changes of names need of `mount.files.open_files.OpenFiles`."""
 
     def is_open(self, ino: int) -> bool: ...
-    def close_flushed(self, ino: int) -> None: ...
+    def close_flushed(self, ino: int, *, also_open: bool = False) -> None: ...
     async def lock_taken(self, guarded_ino: int, *, is_handover: bool) -> None: ...
 
 
@@ -157,11 +157,15 @@ class TreeChanges:
 
     async def _lock_taken(self, key: DirectoryKey, parent_ino: int, name: bytes) -> None:
         """A name that was created exclusively may be a lock, whose holder has to see what the last one wrote."""
-        guarded_ino = 0
+        is_handover = self._leases.handed_over.pop(key, False)
+        await self._files.lock_taken(self._guarded_by(parent_ino, name), is_handover=is_handover)
+
+    def _guarded_by(self, parent_ino: int, name: bytes) -> int:
+        """The ino of the file that a lock file is named after; 0 if there is none."""
         if name.endswith(DOT_LOCK):
             with suppress(CollectiveError):
-                guarded_ino = self._view.lookup(parent_ino, name.removesuffix(DOT_LOCK)).ino
-        await self._files.lock_taken(guarded_ino, is_handover=self._leases.handed_over.pop(key, False))
+                return self._view.lookup(parent_ino, name.removesuffix(DOT_LOCK)).ino
+        return 0
 
     async def remove(self, parent_ino: int, name: bytes, *, of_directory: bool) -> Node:
         """Unlink, rmdir. Returns the node as it was."""
@@ -187,6 +191,8 @@ class TreeChanges:
             self._close_if_append_only(store, removed)
             self._rules.check_removal(store, removed, (parent_ino, name))
             self._keep_if_open(removed)
+            if not store.limits.append_only and (guarded_ino := self._guarded_by(parent_ino, name)):
+                self._files.close_flushed(guarded_ino, also_open=True)  # mail programs unlock first, and close then
             now = self._wall_ns()
             unlink = feed_pb2.Unlink(parent=parent.number, name=name, inode=removed.number, mtime_nanoseconds=now)
             operation = self._author.operation(now, unlink=unlink)

@@ -275,11 +275,12 @@ class OpenFiles:
         else:
             self._written.write_back.closed(handle.opened.ino)
 
-    def close_flushed(self, ino: int) -> None:
-        """Before a rename or link: flushed handles stop counting as writers, so the content is queued first."""
+    def close_flushed(self, ino: int, *, also_open: bool = False) -> None:
+        """Before a rename or link: flushed handles stop counting as writers, so the content is queued first.
+        `also_open`: so do the others, until their next write."""
         opened = self._open.get(ino)
         for handle in opened.handles if opened is not None else ():
-            if handle.flushed:
+            if handle.flushed or also_open:
                 self._count_writer(handle, writing=False)
         if self._written is not None:
             self._written.write_back.end_deferral(ino)

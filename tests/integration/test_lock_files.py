@@ -1,0 +1,84 @@
+"""Programs at several mounts take turns under a lock file: each holder sees what the last one wrote."""
+
+import mailbox
+import os
+from collections.abc import Callable
+from contextlib import ExitStack, closing
+from itertools import cycle, product
+from pathlib import Path
+
+import pytest
+from support.homes import Federation, wait_for
+
+pytestmark = [
+    pytest.mark.skipif(not Path("/dev/fuse").exists() or os.geteuid() != 0, reason="mounting needs /dev/fuse and root"),
+    pytest.mark.long,
+    pytest.mark.timeout(110),
+]
+
+
+@pytest.fixture
+def turns(federation: Federation, tmp_path: Path) -> list[Path]:
+    """One folder at two mounts of its owner and two of a friend, in an order in which each mount follows each."""
+    alice = federation.found("alice")
+    alice.ok("datastore", "create", "/media", "--replicas", "1")
+    alice.start()
+    bob = federation.join("bob")
+    bob.start()
+    federation.connected()
+    alice.ok("datastore", "grant", "/media", "read,write,delete", "bob@media.collective")
+    tops = []
+    for number, home in enumerate((alice, alice, bob, bob)):
+        (mountpoint := tmp_path / f"mount{number}").mkdir()
+        home.ok("mount", mountpoint)
+        tops.append(mountpoint / "media")
+    for name in ("open", "closed", "replaced", "mbox"):
+        (tops[0] / name).touch()
+    wait_for(lambda: all((top / "mbox").exists() for top in tops), "the files at all mounts")
+    return [top for pair in product(tops, tops) for top in pair]
+
+
+def take(lock: Callable[[], object]) -> None:
+    def is_taken() -> bool:
+        try:
+            lock()
+        except FileExistsError, mailbox.ExternalClashError:
+            return False
+        return True
+
+    wait_for(is_taken, "the lock")
+
+
+def test_the_next_holder_sees_open_closed_and_replaced_files(turns: list[Path]) -> None:
+    """The replaced file is kept under another name, so only the kernel's entry for its first one is stale."""
+    ways = cycle((Path.mkdir, lambda lock: lock.touch(exist_ok=False), lambda lock: lock.symlink_to("x")))
+    with ExitStack() as stack:
+        files = {top: stack.enter_context((top / "open").open("rb", buffering=0)) for top in set(turns)}
+        for turn, (top, create) in enumerate(zip(turns, ways, strict=False)):
+            lock, written = top / "lock", b"x" * turn
+            take(lambda: create(lock))  # noqa: B023  # called within this turn
+            sizes = [(top / name).stat().st_size for name in ("replaced", "closed")]
+            assert [*sizes, files[top].seek(0, os.SEEK_END)] == [turn] * 3, top
+            assert os.pread(files[top].fileno(), 100, 0) == written
+            for name in ("open", "closed", "new"):
+                (top / name).write_bytes(written + b"x")
+            (top / "replaced").rename(top / f"backup{turn}")
+            (top / "new").rename(top / "replaced")
+            for other, name in product(files, ("replaced", "closed")):
+                os.access(other / name, os.R_OK)  # the kernel caches what is about to be stale
+            (lock.rmdir if lock.is_dir() else lock.unlink)()
+
+
+def test_mails_that_are_added_under_a_dot_lock_all_reach_one_file(turns: list[Path]) -> None:
+    """Each mount keeps the mbox open throughout, and locks it with fcntl(2) before it takes the lock file."""
+    with ExitStack() as stack:
+        boxes = {top: stack.enter_context(closing(mailbox.mbox(top / "mbox"))) for top in set(turns)}
+        for turn, top in enumerate(turns):
+            take(boxes[top].lock)
+            boxes[top].add(f"Subject: {turn}\n\n" + "x\n" * 1500)
+            boxes[top].flush()
+            boxes[top].unlock()
+    with closing(mailbox.mbox(turns[0] / "mbox")) as box:
+        take(box.lock)
+        assert [mail["Subject"] for mail in box] == [str(turn) for turn in range(len(turns))]
+    assert not list(turns[0].glob("*conflict*"))
