@@ -82,3 +82,16 @@ def test_mails_that_are_added_under_a_dot_lock_all_reach_one_file(turns: list[Pa
         take(box.lock)
         assert [mail["Subject"] for mail in box] == [str(turn) for turn in range(len(turns))]
     assert not list(turns[0].glob("*conflict*"))
+
+
+def test_a_dot_lock_does_not_store_a_large_file_for_each_edit(federation: Federation, turns: list[Path]) -> None:
+    database, lock = turns[0] / "database", turns[0] / "database.lock"
+    database.write_bytes(os.urandom(8_000_000))
+    with database.open("r+b", buffering=0) as file:
+        for number in range(20):
+            lock.mkdir()
+            file.write(b"%d" % number)
+            lock.rmdir()
+            (turns[0] / f"marker{number}").touch()
+            wait_for((turns[-1] / f"marker{number}").exists, "the friend to see what follows the release")
+    assert len(federation.homes["alice"].ok("versions", "/media/database", "--json").json["versions"]) < 15

@@ -277,12 +277,12 @@ class OpenFiles:
 
     def close_flushed(self, ino: int, *, also_open: bool = False) -> None:
         """Before a rename or link: flushed handles stop counting as writers, so the content is queued first.
-        `also_open`: so do the others, until their next write."""
+        `also_open`: so do the others, until their next write; a deferred content stays deferred, as at a close."""
         opened = self._open.get(ino)
         for handle in opened.handles if opened is not None else ():
             if handle.flushed or also_open:
                 self._count_writer(handle, writing=False)
-        if self._written is not None:
+        if self._written is not None and not also_open:
             self._written.write_back.end_deferral(ino)
 
     def invalidate_pages(self, ino: int) -> None:
