@@ -82,13 +82,13 @@ def test_copies_of_a_home_that_is_dead_exist_and_cannot_be_read(alice: Catalog) 
 
     without_bob = counted(alice, [ANSWERS], bob=State.DEAD, carol=State.ALIVE)
     assert figures(without_bob) == (0, 12, 0, (BOB,))
-    assert line(without_bob) == "all copies made, 12 files with fewer than 2 that can be read now"
+    assert line(without_bob) == "all copies made, 12 file versions with fewer than 2 that can be read now"
     (finding,) = copy_findings(without_bob, {}, 3, set())
     assert (finding.severity, BOB in finding.mend) == ("warning", True)
 
     alone = counted(alice, [ANSWERS], bob=State.DEAD, carol=State.LEFT)
     assert figures(alone) == (0, 12, 2, (BOB, CAROL))
-    assert line(alone) == "all copies made, 2 files that cannot be read now"
+    assert line(alone) == "all copies made, 2 file versions that cannot be read now"
     (finding,) = copy_findings(alone, {}, 3, set())
     message = f"/media: 2 files can be read again when {BOB} or {CAROL} answers"
     assert (finding.severity, finding.message) == ("error", message)
@@ -179,9 +179,9 @@ def test_a_full_friend_does_not_read_as_a_full_disk_here(alice: Catalog, refusal
 
 
 def test_one_copy_is_named_in_the_singular() -> None:
-    assert _describe_copies({"replicas": 1, "below_target": 1}, is_running=True) == "1 file below 1 copy"
+    assert _describe_copies({"replicas": 1, "below_target": 1}, is_running=True) == "1 file version below 1 copy"
     perhaps = _describe_copies({"replicas": 1, "below_target_now": 2}, is_running=True)
-    assert perhaps == "all copies made, 2 files that may lie on a silent storage node alone"
+    assert perhaps == "all copies made, 2 file versions that may lie on a silent storage node alone"
 
 
 def test_while_nobody_looks_nothing_is_said_of_now(alice: Catalog) -> None:

@@ -163,10 +163,11 @@ def _uncounted(store: dict[str, Any], pending: list[dict[str, Any]]) -> str:
 
 
 def _describe_copies(store: dict[str, Any], is_running: bool) -> str:
-    """How many files lack copies, and how many cannot be read now; an older coordinator does not report the latter."""
+    """How many versions, earlier ones included, lack copies, and how many cannot be read now; an older coordinator does
+    not report the latter."""
     below, now, unreadable = (store.get(key) or 0 for key in ("below_target", "below_target_now", "unreadable_now"))
     unchecked = store.get("being_checked") or 0
-    lacking = f"{format_count(below, 'file')} below {format_count(store['replicas'], 'copy', 'copies')}"
+    lacking = f"{format_count(below, 'file version')} below {format_count(store['replicas'], 'copy', 'copies')}"
     if unchecked:
         what = format_count(unchecked, "copy", "copies")
         checked = f"{what} being checked" if is_running else f"{what} to be checked at the next start"
@@ -175,12 +176,12 @@ def _describe_copies(store: dict[str, Any], is_running: bool) -> str:
         return "all copies there"
     made = lacking if below else "all copies made"
     if unreadable:
-        return f"{made}, {format_count(unreadable, 'file')} that cannot be read now"
+        return f"{made}, {format_count(unreadable, 'file version')} that cannot be read now"
     if now <= below:
         return made
     if store["replicas"] == 1:
-        return f"{made}, {format_count(now, 'file')} that may lie on a silent storage node alone"
-    return f"{made}, {format_count(now, 'file')} with fewer than {store['replicas']} that can be read now"
+        return f"{made}, {format_count(now, 'file version')} that may lie on a silent storage node alone"
+    return f"{made}, {format_count(now, 'file version')} with fewer than {store['replicas']} that can be read now"
 
 
 _verbose_option = click.option(
