@@ -17,7 +17,7 @@ from collective.catalog.commit.preconditions import NUMBER_FIELDS, token_of
 from collective.catalog.queries.changed_folders import ChangedFolders
 from collective.catalog.rights import revoke
 from collective.catalog.tree.namespace import conflict_name
-from collective.catalog.tree.operations import MAX_NUMBER
+from collective.catalog.tree.operations import MAX_NUMBER, RENAME_EXCHANGE
 from collective.chunks import page_name
 from collective.core.errors import Conflict, Full, Refused
 from collective.core.layout import ChunkReference, encode_page, encrypted_size
@@ -258,7 +258,7 @@ def test_a_link_outlives_the_removal_of_its_file(bench: Bench) -> None:
     assert words(bench.commit(link(b"asked"), compare_and_set=True)) == ["MISSED"]
     assert words(bench.commit(link(b"film.partial"), link(b"second"), link(b"third"))) == ["APPLIED"] * 3
     later = bench.move(old, (1, b"film.partial"), (1, b"film")), bench.remove(1, b"third", old)
-    assert words(bench.commit(*later, bench.remove(1, b"download", old))) == ["APPLIED", "APPLIED", "REFUSED"]
+    assert words(bench.commit(*later, bench.remove(1, b"download", old))) == ["APPLIED"] * 3
     assert bench.tree() == {b"film": b"film", b"second": b"film"}
     node = bench.alice.reader.tree.resolve(b"/media/film")
     assert (node.link_count, node.mode) == (2, 0o100600)
@@ -307,7 +307,7 @@ def test_stale_removals_and_moves_are_refused(bench: Bench) -> None:
         feed_pb2.ExpectedContent(inode=number, inline_hash=token_of(inline(b"0")))
     )
     refused = [
-        bench.remove(1, b"one", number),
+        bench.remove(1, b"two", number),
         bench.move(number, (1, b"one"), (1, b"elsewhere")),
         bench.remove(1, b"two", folder),
         bench.move(folder, (1, b"two"), (folder, b"inside itself")),
@@ -733,3 +733,77 @@ def test_a_long_chain_of_conflict_files_keeps_every_save(bench: Bench) -> None:
         bench.commit(bench.write(number, b"%d" % save, b"hers", writer=ALICE), writer=ALICE)
         bench.commit(bench.write(made.create.inode, b"%d" % save, b"%d" % (save + 1)))
     assert sorted(bench.tree().values()) == [b"8", *[b"hers"] * 8]
+
+
+def link_as(bench: Bench, inode: int, name: bytes, writer: str = BOB) -> feed_pb2.TreeOperation:
+    return bench.change(writer, link=feed_pb2.Link(inode=inode, parent=1, name=name))
+
+
+def read_mail(bench: Bench) -> int:
+    """The inode of a file that alice has renamed from `new` to `cur`."""
+    made = bench.make(b"new", writer=ALICE, data=b"mail")
+    bench.commit(made, bench.move(made.create.inode, (1, b"new"), (1, b"cur"), writer=ALICE), writer=ALICE)
+    return made.create.inode
+
+
+def test_a_change_whose_result_holds_is_applied_once(bench: Bench) -> None:
+    """Both homes mark a mail as read, by a rename or by a link and a removal."""
+    mail = read_mail(bench)
+    same = [bench.move(mail, (1, b"new"), (1, b"cur")), link_as(bench, mail, b"cur"), bench.remove(1, b"new", mail)]
+    assert words(bench.commit(*same, compare_and_set=True)) == ["MISSED"] * 3, "a waiting program may want a lock"
+    assert words(bench.commit(*same)) == ["APPLIED"] * 3
+    assert (bench.tree(), list_conflicts(bench.alice.writer)) == ({b"cur": b"mail"}, [])
+    bench.commit(bench.move(mail, (1, b"cur"), (1, b"new"), writer=ALICE), writer=ALICE)
+    assert words(bench.commit(*same)) == ["APPLIED"] * 3
+    assert bench.tree() == {b"new": b"mail"}
+
+
+def test_a_link_that_is_taken_back_leaves_the_same_link_of_another(bench: Bench) -> None:
+    """It may be alice's lock, or the last name. Once bob has removed the old name too, he means the file."""
+    mail = read_mail(bench)
+    assert words(bench.commit(link_as(bench, mail, b"cur"), bench.remove(1, b"cur", mail))) == ["APPLIED"] * 2
+    assert bench.tree() == {b"cur": b"mail"}
+    bench.commit(link_as(bench, mail, b"cur"), bench.remove(1, b"new", mail), bench.remove(1, b"cur", mail))
+    assert bench.tree() == {}
+
+
+def test_only_the_same_file_at_the_wanted_name_is_the_same_result(bench: Bench) -> None:
+    mail, other = read_mail(bench), bench.make(b"other", data=b"other")
+    exchange = bench.move(mail, (1, b"new"), (1, b"cur"), flags=RENAME_EXCHANGE)
+    outcomes = bench.commit(other, exchange, bench.remove(1, b"other", mail), link_as(bench, mail, b"other"))
+    assert words(outcomes) == ["APPLIED", "REFUSED", "REFUSED", "CONFLICT"]
+    probe = bench.move(mail, (1, b"cur"), (1, b"cur"))
+    probe.expectations.add(link=feed_pb2.ExpectedLink(parent=1, name=b"other"))
+    assert words(bench.commit(probe)) == ["REFUSED"]
+
+
+@pytest.mark.parametrize("right", [feed_pb2.READ, feed_pb2.WRITE])
+def test_a_result_that_holds_is_told_only_with_read_and_write(bench: Bench, right: feed_pb2.Right) -> None:
+    mail, carol = read_mail(bench), "carol.media.collective"
+    datastores.grant(bench.alice.writer, b"/media", [right], "carol@media.collective")
+    move = bench.move(mail, (1, b"new"), (1, b"cur"), writer=carol)
+    for guess in (move, bench.remove(1, b"new", mail, writer=carol), link_as(bench, mail, b"cur", carol)):
+        assert words(bench.commit(guess, writer=carol)) != ["APPLIED"]
+
+
+@pytest.mark.parametrize("is_time_first", [False, True])
+@pytest.mark.parametrize(("mode", "of_file"), [(0o600, 0o600), (0o666, 0o644)])
+def test_a_conflict_copy_gets_its_time_and_mode_and_the_file_is_not_opened(
+    bench: Bench, is_time_first: bool, mode: int, of_file: int
+) -> None:
+    """A program sets the time after closing the file, or before: then the content follows with that time."""
+    made = bench.make(b"song", data=b"0")
+    number = made.create.inode
+    bench.commit(made)
+    bench.commit(bench.write(number, b"0", b"a", writer=ALICE), writer=ALICE)
+    write = bench.write(number, b"0", b"b")
+    touch = bench.change(set_attributes=feed_pb2.SetAttributes(inode=number, mtime_nanoseconds=2001))
+    chmod = bench.change(set_attributes=feed_pb2.SetAttributes(inode=number, mode=mode))
+    write.set_content.mtime_nanoseconds = 2001 if is_time_first else DAY_NS
+    bench.commit(*([touch, write] if is_time_first else [write, touch]), chmod)
+    resolve = bench.alice.reader.tree.resolve
+    file, copy = resolve(b"/media/song"), resolve(b"/media/" + conflict_name(b"song", BOB, DAY_NS, write.id.random))
+    assert (file.mtime_ns, file.mode & 0o777) == (DAY_NS, of_file)
+    assert (copy.mtime_ns, copy.mode & 0o777) == (2001, mode)
+    bench.commit(bench.change(set_attributes=touch.set_attributes))
+    assert resolve(b"/media/song").mtime_ns == 2001, "by now bob may have seen her content"

@@ -16,7 +16,7 @@ from collections.abc import Mapping, Sequence
 from typing import Protocol
 
 from collective.catalog.commit.authorization import WritersRights
-from collective.catalog.commit.conflicts import ConflictResolver, RelocatedChange
+from collective.catalog.commit.conflicts import ConflictResolver, ContentAttributes, RelocatedChange
 from collective.catalog.commit.dependencies import BatchRefusals
 from collective.catalog.commit.inode_numbers import block_in_gap, usable_by, was_lost
 from collective.catalog.commit.outbox import keep_pages
@@ -179,6 +179,8 @@ class Batch:
         for one in changes if self._compare_and_set else ():
             if (xattr := one.operation.set_xattr).inode:
                 self._xattr_bytes[xattr.inode] += len(xattr.name) + len(xattr.value)
+        new = (one.operation for one in changes if one.operation.id.random not in absorbed)
+        attributes = ContentAttributes(self._view, new)
         outcomes, position = [], None
         for one in changes:
             operation, id_ = one.operation, one.operation.id
@@ -191,7 +193,7 @@ class Batch:
             elif id_.random in absorbed and (position := committed_at(self._writer, id_)) is not None:
                 outcome = self._done(operation, self._resolver.recorded(id_))
             else:
-                outcome = self._take(one)
+                outcome = self._take(one, attributes)
             self._refusals.note(operation, outcome)
             outcomes.append(outcome)
         if self._has_copied or submit_pb2.CONFLICT in [outcome.outcome for outcome in outcomes]:
@@ -207,7 +209,7 @@ class Batch:
 
     # ------------------------------------------------------------ one change
 
-    def _take(self, submitted: Change) -> Outcome:
+    def _take(self, submitted: Change, attributes: ContentAttributes) -> Outcome:
         """Judge a new change and, when it can be applied, take it up."""
         change = Change()
         change.CopyFrom(submitted)
@@ -222,15 +224,17 @@ class Batch:
         if dependent := self._refusals.refusal_of(self._view if may_read else None, operation):
             return dependent
         check_readable(self._store, self._store.owner)
+        attributes.adjust(operation.set_attributes)
         kept: RelocatedChange | None = None
         for attempt in range(MAX_REPAIRS + 1):
             obstacle = find_obstacle(self._view, operation, self._rights.knows)
             if obstacle is None and kept is None and self._reserved:
                 obstacle = find_reservation(self._reserved, operation, self._taken)
-            if obstacle is None:
-                break
-            if attempt < MAX_REPAIRS - 1 and self._resolver.follow_redirect(operation):
+            if obstacle and attempt < MAX_REPAIRS - 1 and self._resolver.follow_redirect(operation):
                 continue
+            may_be_done = may_read and not self._compare_and_set and (obstacle or operation.HasField("unlink"))
+            if (may_be_done and self._resolver.empty_if_done(operation)) or obstacle is None:
+                break
             if self._compare_and_set:
                 return Outcome(outcome=submit_pb2.MISSED, reason=obstacle.reason, errno=obstacle.errno)
             is_orphan = obstacle.violation is Violation.INODE_GONE and operation.HasField("link")
@@ -247,6 +251,8 @@ class Batch:
         # check the number that the writer sent: a conflict copy has one of the owner's
         if refusal := self.not_numbered(submitted.operation):
             return _refused(refusal, errno.EACCES)
+        if submitted.operation.HasField("set_content"):
+            attributes.place_content(submitted.operation.set_content.inode, operation)
         if (unwanted := self._accept(change)) is not None:
             return _refused(*unwanted)
         if kept is not None:

@@ -5,6 +5,7 @@
     file gone                               created again at its place, under a conflict name
     file or folder that is not known        (an older database) the same at the top, a file as `nameless 17`
     link to a removed file                  a new file under the link's name, with the content that the trash has
+    the names are as wanted already         an empty change, which carries the id
     stale removal or move                   refused, with the reason
 
 A conflict name is `name (conflict bob 2026-11-22 1f3a).ext`: the writer's member, the day, the start of the
@@ -12,6 +13,7 @@ operation's id. Later changes of the same writer that still name the original pl
 """
 
 import stat
+from collections.abc import Iterable
 from dataclasses import dataclass
 
 from collective.catalog.commit.inode_numbers import take_some
@@ -19,6 +21,7 @@ from collective.catalog.commit.preconditions import (
     CommitView,
     Obstacle,
     Violation,
+    named_places,
     new_name,
     number_fields,
     numbers_of,
@@ -27,7 +30,7 @@ from collective.catalog.commit.preconditions import (
 from collective.catalog.feeds.writer import FeedWriter
 from collective.catalog.models import earlier_content, is_damaged
 from collective.catalog.tree.namespace import conflict_name
-from collective.catalog.tree.operations import ROOT_NUMBER
+from collective.catalog.tree.operations import RENAME_EXCHANGE, ROOT_NUMBER
 from collective.wire import feed_pb2
 
 MAX_CONFLICTS = 10_000  # that are remembered for the report
@@ -65,6 +68,44 @@ def list_conflicts(writer: FeedWriter, limit: int = 100, since_milliseconds: int
     return [ConflictReport(*row) for row in writer.database.rows(query, since_milliseconds, limit)]
 
 
+class ContentAttributes:
+    """Keeps a writer's mtime and mode with its content, where that becomes a conflict copy.
+
+    Attributes do not say which content they are meant for. Within one batch that is known: their writer cannot have
+    seen the conflict yet. `operations`: those of the batch that are new.
+    """
+
+    def __init__(self, view: CommitView, operations: Iterable[feed_pb2.TreeOperation]) -> None:
+        self._view = view
+        self._modes: dict[int, int] = {}  # the last, by inode
+        self._content_times: set[tuple[int, int]] = set()  # (inode, mtime)
+        self._written: dict[int, int] = {}  # by inode, the file that got its content
+        for one in operations:
+            if one.set_attributes.HasField("mode"):
+                self._modes[one.set_attributes.inode] = one.set_attributes.mode
+            elif one.set_content.HasField("mtime_nanoseconds"):
+                self._content_times.add((one.set_content.inode, one.set_content.mtime_nanoseconds))
+
+    def adjust(self, change: feed_pb2.SetAttributes) -> None:
+        """Send a change of times after the writer's content, or leave the mtime to the content that follows with it.
+        A mode may close another writer's content, but not open it."""
+        has_copy = self._written.get(change.inode, change.inode) != change.inode
+        if has_copy and change.HasField("mode") and (file := self._view.node(change.inode)):
+            change.mode &= file.mode
+        if not change.HasField("mtime_nanoseconds") or any(change.HasField(one) for one in ("mode", "uid", "gid")):
+            return
+        if change.inode in self._written:
+            change.inode = self._written[change.inode]
+        elif (change.inode, change.mtime_nanoseconds) in self._content_times:
+            change.ClearField("mtime_nanoseconds")
+
+    def place_content(self, inode: int, operation: feed_pb2.TreeOperation) -> None:
+        """Note the operation that a content for `inode` has become, and give a copy its writer's mode."""
+        self._written[inode] = operation.create.inode or operation.set_content.inode
+        if operation.HasField("create") and inode in self._modes:
+            operation.create.mode = stat.S_IFREG | stat.S_IMODE(self._modes[inode])
+
+
 class ConflictResolver:
     """Finds another place for changes of one writer that do not fit. Used within one transaction."""
 
@@ -74,6 +115,30 @@ class ConflictResolver:
         self._domain = domain
         self._row_key = view.store.feed_id, domain  # the first columns of each stored row
         self._now_ms = int(now * 1000)
+        self._needless_links: dict[int, tuple[int, bytes]] = {}  # by inode, until another of its names is removed
+
+    def empty_if_done(self, operation: feed_pb2.TreeOperation) -> bool:
+        """Turn a link, rename or unlink whose result holds already into an empty change of its folder; whether it did.
+
+        So is an unlink that only takes back such a link: the name is another program's, and may be the file's last.
+        """
+        inode = operation.link.inode or operation.rename.inode or operation.unlink.inode
+        if not inode or operation.rename.flags & RENAME_EXCHANGE or self._view.node(inode) is None:
+            return False
+        if operation.HasField("rename") and self._view.tables.target(*named_places(operation)[0]) == inode:
+            return False
+        place = named_places(operation)[-1]
+        there = self._view.child(*place)
+        if operation.HasField("unlink"):
+            is_done = self._needless_links.pop(inode, None) == place or there is None
+        else:
+            is_done = there is not None and there.number == inode
+            if is_done and operation.HasField("link"):
+                self._needless_links[inode] = place
+        if is_done:
+            operation.set_attributes.inode = self._view.nearest_folder(place[0]) or ROOT_NUMBER
+            del operation.expectations[:]
+        return is_done
 
     # ------------------------------------------------------------ redirects
 
