@@ -258,7 +258,7 @@ def test_a_link_outlives_the_removal_of_its_file(bench: Bench) -> None:
     assert words(bench.commit(link(b"asked"), compare_and_set=True)) == ["MISSED"]
     assert words(bench.commit(link(b"film.partial"), link(b"second"), link(b"third"))) == ["APPLIED"] * 3
     later = bench.move(old, (1, b"film.partial"), (1, b"film")), bench.remove(1, b"third", old)
-    assert words(bench.commit(*later, bench.remove(1, b"download", old))) == ["APPLIED"] * 3
+    assert words(bench.commit(*later, bench.remove(1, b"download", old))) == ["APPLIED", "APPLIED", "REFUSED"]
     assert bench.tree() == {b"film": b"film", b"second": b"film"}
     node = bench.alice.reader.tree.resolve(b"/media/film")
     assert (node.link_count, node.mode) == (2, 0o100600)
@@ -307,7 +307,7 @@ def test_stale_removals_and_moves_are_refused(bench: Bench) -> None:
         feed_pb2.ExpectedContent(inode=number, inline_hash=token_of(inline(b"0")))
     )
     refused = [
-        bench.remove(1, b"two", number),
+        bench.remove(1, b"one", number),
         bench.move(number, (1, b"one"), (1, b"elsewhere")),
         bench.remove(1, b"two", folder),
         bench.move(folder, (1, b"two"), (folder, b"inside itself")),

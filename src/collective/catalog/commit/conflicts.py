@@ -118,9 +118,10 @@ class ConflictResolver:
         self._needless_links: dict[int, tuple[int, bytes]] = {}  # by inode, until another of its names is removed
 
     def empty_if_done(self, operation: feed_pb2.TreeOperation) -> bool:
-        """Turn a link, rename or unlink whose result holds already into an empty change of its folder; whether it did.
+        """Turn a link or rename whose result holds already into an empty change of its folder; whether it did.
 
-        So is an unlink that only takes back such a link: the name is another program's, and may be the file's last.
+        Likewise the unlink after such a link, if its name is gone, or if it takes the link back: that name is another
+        program's, and may be the file's last. Any other unlink may be meant to delete a file that was renamed.
         """
         inode = operation.link.inode or operation.rename.inode or operation.unlink.inode
         if not inode or operation.rename.flags & RENAME_EXCHANGE or self._view.node(inode) is None:
@@ -130,7 +131,8 @@ class ConflictResolver:
         place = named_places(operation)[-1]
         there = self._view.child(*place)
         if operation.HasField("unlink"):
-            is_done = self._needless_links.pop(inode, None) == place or there is None
+            linked = self._needless_links.pop(inode, None)
+            is_done = linked is not None and (linked == place or there is None)
         else:
             is_done = there is not None and there.number == inode
             if is_done and operation.HasField("link"):
