@@ -2,6 +2,7 @@
 
 import mailbox
 import os
+import sqlite3
 from collections.abc import Callable
 from contextlib import ExitStack, closing
 from itertools import cycle, product
@@ -95,3 +96,40 @@ def test_a_dot_lock_does_not_store_a_large_file_for_each_edit(federation: Federa
             (turns[0] / f"marker{number}").touch()
             wait_for((turns[-1] / f"marker{number}").exists, "the friend to see what follows the release")
     assert len(federation.homes["alice"].ok("versions", "/media/database", "--json").json["versions"]) < 15
+
+
+def test_a_dot_lock_beside_a_database_disturbs_no_transaction(turns: list[Path]) -> None:
+    """Its removal does not send a half-written database, and its creation does not switch a reader's content."""
+    ours, theirs = turns[0], turns[-1]
+
+    def lock_and_release(marker: str) -> None:
+        (ours / "x.db.lock").mkdir()
+        (ours / "x.db.lock").rmdir()
+        (ours / marker).touch()
+        wait_for((theirs / marker).exists, "the friend to see what follows the release")
+
+    def values(top: Path) -> list[tuple[int]]:
+        with closing(sqlite3.connect(top / "x.db")) as reading:
+            return reading.execute("SELECT DISTINCT v FROM t").fetchall()
+
+    with closing(sqlite3.connect(ours / "x.db")) as database, database:
+        database.execute("CREATE TABLE t (v, padding)")
+        database.executemany("INSERT INTO t VALUES (0, ?)", [("x" * 900,)] * 3000)
+    lock_and_release("made")
+    with closing(sqlite3.connect(ours / "x.db")) as database:
+        database.execute("PRAGMA cache_size = 10")
+        database.execute("UPDATE t SET v = 1")
+        lock_and_release("written")
+        assert values(theirs) == [(0,)]
+        assert (ours / "x.db-journal").exists()
+        database.commit()
+    lock_and_release("committed")
+    wait_for(lambda: values(theirs) == [(1,)], "the commit at the friend's")
+    with closing(sqlite3.connect(ours / "x.db")) as database:
+        rows = database.execute("SELECT v FROM t")
+        assert rows.fetchone() == (1,)
+        with closing(sqlite3.connect(theirs / "x.db")) as other, other:
+            other.execute("UPDATE t SET v = 2")
+        wait_for(lambda: values(turns[3]) == [(2,)], "the owner's other mount to have it")
+        lock_and_release("read")
+        assert set(rows) == {(1,)}

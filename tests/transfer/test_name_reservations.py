@@ -110,11 +110,13 @@ def test_a_folder_on_its_way_is_not_affected_by_another_member_with_its_number()
 
 def test_only_a_recent_removal_makes_a_lease_a_handover() -> None:
     leases = LeaseTable()
-    removal = Staged(operation={"id": {"writer": "bob"}, "unlink": {"parent": 1, "name": b"name"}})
+    removal = Staged(
+        operation={"id": {"writer": "bob", "random": b"some same"}, "unlink": {"parent": 1, "name": b"name"}}
+    )
     NameReservations(leases).note_removals(STORE, [removal, creation("bob", parent=2)], 0.0)
-    assert leases.is_handed_over(HERE, 1.0)
-    assert not leases.is_handed_over(HERE, 60.0)
-    assert not leases.is_handed_over((STORE, 2), 1.0)
+    assert leases.released(HERE, 1.0) == {b"name": b"same"}
+    assert not leases.released(HERE, 60.0)
+    assert not leases.released((STORE, 2), 1.0)
 
 
 def test_a_handover_begins_with_the_commit_of_the_removal() -> None:

@@ -42,14 +42,21 @@ class MountEntry:
         """As `st_dev` has it."""
         return os.makedev(*map(int, self.device.split(":")))
 
-    def is_locked(self, ino: int) -> bool:
+    def is_locked(self, ino: int, *, exclusively: bool = False) -> bool:
         """Whether a program of this machine, or of this container, has locked a file of the mount. The kernel keeps the
-        locks of flock(2) and fcntl(2) itself. Source: proc(5), /proc/locks."""
+        locks of flock(2) and fcntl(2) itself. `exclusively`: all of it, for writing, which SQLite never does.
+
+        Source: proc(5), /proc/locks.
+        """
         major, minor = map(int, self.device.split(":"))
+        file = f" {major:02x}:{minor:02x}:{ino} "
         try:
-            return f" {major:02x}:{minor:02x}:{ino} " in LOCKS.read_text()
+            locks = LOCKS.read_text()
         except OSError:
             return False
+        if exclusively:  # a program that waits for a lock has "->" before the lock's class
+            return bool(re.search(rf"^\d+: \w+ +\w+ +WRITE -?\d+{file}0 EOF$", locks, re.MULTILINE))
+        return file in locks
 
 
 def find_mount(directory: Path, table: Path = MOUNT_TABLE) -> MountEntry | None:

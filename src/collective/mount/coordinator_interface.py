@@ -27,12 +27,12 @@ class Author:
 
     domain: str
     actor: str
-    _id_suffix: bytes = field(default_factory=lambda: os.urandom(AUTHOR_BYTES))
+    id_suffix: bytes = field(default_factory=lambda: os.urandom(AUTHOR_BYTES))
 
     def operation(self, time_ns: int, **change: Any) -> feed_pb2.TreeOperation:
         """A fresh operation, made at wall time `time_ns`; its id is fixed now. `change`: such as `link=Link(…)`."""
         return feed_pb2.TreeOperation(
-            id=feed_pb2.OperationId(writer=self.domain, random=new_operation_id()[:-AUTHOR_BYTES] + self._id_suffix),
+            id=feed_pb2.OperationId(writer=self.domain, random=new_operation_id()[:-AUTHOR_BYTES] + self.id_suffix),
             actor=self.actor,
             time_nanoseconds=time_ns,
             **change,
@@ -40,9 +40,9 @@ class Author:
 
 
 class LeaseGrant(NamedTuple):
-    """`is_handed_over`: a name has just been removed in the directory, which may have released a lock."""
+    """`released`: names that have just been removed in the directory, each with its author's `id_suffix`."""
 
-    is_handed_over: bool = False
+    released: Sequence[tuple[bytes, bytes]] = ()
 
 
 @dataclass(frozen=True)

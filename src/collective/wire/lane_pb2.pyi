@@ -1573,29 +1573,54 @@ class LeaseDirectoryReply(_message.Message):
     GRANTED_FIELD_NUMBER: _builtins.int
     TERM_MILLISECONDS_FIELD_NUMBER: _builtins.int
     RETRY_MILLISECONDS_FIELD_NUMBER: _builtins.int
-    HANDED_OVER_FIELD_NUMBER: _builtins.int
+    RELEASED_FIELD_NUMBER: _builtins.int
     granted: _builtins.bool
     """false: not now (another mount's turn, or the coordinator just started)"""
     term_milliseconds: _builtins.int
     retry_milliseconds: _builtins.int
     """when not granted: ask again after this"""
-    handed_over: _builtins.bool
-    """a name was removed there in the last 10 s: it may have been a lock"""
+    @_builtins.property
+    def released(self) -> _containers.RepeatedCompositeFieldContainer[Global___ReleasedName]:
+        """the latest names removed there in the last 10 s: they may have been locks"""
+
     def __init__(
         self,
         *,
         granted: _builtins.bool = ...,
         term_milliseconds: _builtins.int = ...,
         retry_milliseconds: _builtins.int = ...,
-        handed_over: _builtins.bool = ...,
+        released: _abc.Iterable[Global___ReleasedName] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["granted", b"granted", "handed_over", b"handed_over", "retry_milliseconds", b"retry_milliseconds", "term_milliseconds", b"term_milliseconds"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["granted", b"granted", "released", b"released", "retry_milliseconds", b"retry_milliseconds", "term_milliseconds", b"term_milliseconds"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___LeaseDirectoryReply: _TypeAlias = LeaseDirectoryReply  # noqa: Y015
+
+@_typing.final
+class ReleasedName(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    NAME_FIELD_NUMBER: _builtins.int
+    AUTHOR_FIELD_NUMBER: _builtins.int
+    name: _builtins.bytes
+    author: _builtins.bytes
+    """the last 4 bytes of the removal's id, which tell mounts apart"""
+    def __init__(
+        self,
+        *,
+        name: _builtins.bytes = ...,
+        author: _builtins.bytes = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["author", b"author", "name", b"name"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ReleasedName: _TypeAlias = ReleasedName  # noqa: Y015
 
 @_typing.final
 class RecallRequest(_message.Message):

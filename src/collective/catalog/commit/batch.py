@@ -230,10 +230,11 @@ class Batch:
             obstacle = find_obstacle(self._view, operation, self._rights.knows)
             if obstacle is None and kept is None and self._reserved:
                 obstacle = find_reservation(self._reserved, operation, self._taken)
-            if obstacle and attempt < MAX_REPAIRS - 1 and self._resolver.follow_redirect(operation):
+            if obstacle is None:
+                break
+            if attempt < MAX_REPAIRS - 1 and self._resolver.follow_redirect(operation):
                 continue
-            may_be_done = may_read and not self._compare_and_set and (obstacle or operation.HasField("unlink"))
-            if (may_be_done and self._resolver.empty_if_done(operation)) or obstacle is None:
+            if may_read and not self._compare_and_set and self._resolver.empty_if_done(operation):
                 break
             if self._compare_and_set:
                 return Outcome(outcome=submit_pb2.MISSED, reason=obstacle.reason, errno=obstacle.errno)

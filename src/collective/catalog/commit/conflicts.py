@@ -5,7 +5,7 @@
     file gone                               created again at its place, under a conflict name
     file or folder that is not known        (an older database) the same at the top, a file as `nameless 17`
     link to a removed file                  a new file under the link's name, with the content that the trash has
-    the names are as wanted already         an empty change, which carries the id
+    renamed so by another home already      an empty change, which carries the id
     stale removal or move                   refused, with the reason
 
 A conflict name is `name (conflict bob 2026-11-22 1f3a).ext`: the writer's member, the day, the start of the
@@ -91,7 +91,7 @@ class ContentAttributes:
         A mode may close another writer's content, but not open it."""
         has_copy = self._written.get(change.inode, change.inode) != change.inode
         if has_copy and change.HasField("mode") and (file := self._view.node(change.inode)):
-            change.mode &= file.mode
+            change.mode = self._modes[change.inode] & file.mode
         if not change.HasField("mtime_nanoseconds") or any(change.HasField(one) for one in ("mode", "uid", "gid")):
             return
         if change.inode in self._written:
@@ -115,32 +115,20 @@ class ConflictResolver:
         self._domain = domain
         self._row_key = view.store.feed_id, domain  # the first columns of each stored row
         self._now_ms = int(now * 1000)
-        self._needless_links: dict[int, tuple[int, bytes]] = {}  # by inode, until another of its names is removed
 
     def empty_if_done(self, operation: feed_pb2.TreeOperation) -> bool:
-        """Turn a link or rename whose result holds already into an empty change of its folder; whether it did.
-
-        Likewise the unlink after such a link, if its name is gone, or if it takes the link back: that name is another
-        program's, and may be the file's last. Any other unlink may be meant to delete a file that was renamed.
-        """
-        inode = operation.link.inode or operation.rename.inode or operation.unlink.inode
-        if not inode or operation.rename.flags & RENAME_EXCHANGE or self._view.node(inode) is None:
+        """Turn a rename whose result holds already into an empty change of its folder; whether it did. Not so a link:
+        its writer counts on two names, and may remove the one that is left."""
+        inode = operation.rename.inode
+        if not inode or operation.rename.flags & RENAME_EXCHANGE:
             return False
-        if operation.HasField("rename") and self._view.tables.target(*named_places(operation)[0]) == inode:
+        source, target = named_places(operation)
+        there = self._view.child(*target)
+        if there is None or there.number != inode or self._view.tables.target(*source) == inode:
             return False
-        place = named_places(operation)[-1]
-        there = self._view.child(*place)
-        if operation.HasField("unlink"):
-            linked = self._needless_links.pop(inode, None)
-            is_done = linked is not None and (linked == place or there is None)
-        else:
-            is_done = there is not None and there.number == inode
-            if is_done and operation.HasField("link"):
-                self._needless_links[inode] = place
-        if is_done:
-            operation.set_attributes.inode = self._view.nearest_folder(place[0]) or ROOT_NUMBER
-            del operation.expectations[:]
-        return is_done
+        operation.set_attributes.inode = self._view.nearest_folder(target[0]) or ROOT_NUMBER
+        del operation.expectations[:]
+        return True
 
     # ------------------------------------------------------------ redirects
 

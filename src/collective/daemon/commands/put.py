@@ -50,7 +50,7 @@ AWAITS_COPY = "all is stored in this home; waiting until a second home has it. A
 AWAITS_WRITERS = "some files are new, and another user or machine may still be writing them; waiting half a minute"
 REPLACED = "replaced a file of the same name, which `collective versions` or the trash keeps for a while"
 KEYS_STORED = (
-    "{} has keys of a home: whoever may read the copy can act as that home."
+    "{} has keys of a home: every reader of the copy can act as that home."
     " To protect a home against loss, `collective recovery setup` is enough"
 )
 AFTER_REFUSAL = "once the cause has ended: collective pending --retry; `collective pending` lists what is kept here"

@@ -179,7 +179,8 @@ class CoordinatorClient:
             request = lane_pb2.LeaseDirectoryRequest(store_id=store_id, inode=inode)
             with _closing_as_outage(connection):
                 reply = await LEASE_DIRECTORY.ask(connection, request, CALL_TIMEOUT_SECONDS)
-        return LeaseGrant(reply.handed_over) if reply.granted and connection is self._connection else None
+        released = [(one.name, one.author) for one in reply.released]
+        return LeaseGrant(released) if reply.granted and connection is self._connection else None
 
     def leases_valid_until(self) -> float:
         return self._valid_until

@@ -176,7 +176,7 @@ class Commits:
         if outcome.outcome in (submit_pb2.MISSED, submit_pb2.REFUSED):
             raise OSError(outcome.errno or errno.EACCES, outcome.reason or os.strerror(outcome.errno))
         if outcome.handed_over and (place := new_name(operation)):
-            self._leases.handed_over[store.feed_id, place[0]] = True
+            self._leases.released[(store.feed_id, place[0]), place[1]] = b""
         if store.owner != self._own_domain:
             self._view.committed.show(store, operation, of_directory=of_directory)
             if not operation.HasField("rename"):

@@ -67,8 +67,8 @@ class Leases:
         self._held = BoundedMap[DirectoryKey, _HeldLease](MAXIMUM_HELD)  # granted in that session
         self._asking: dict[DirectoryKey, asyncio.Future[None]] = {}
         self._recalled: set[DirectoryKey] = set()  # of those, before the answer came
-        self.handed_over = BoundedMap[DirectoryKey, bool](MAXIMUM_HELD)
-        """Directories, leased or not, whose next exclusive creation may take a lock that others have released."""
+        self.released = BoundedMap[tuple[DirectoryKey, bytes], bytes](MAXIMUM_HELD)
+        """Removed names that may have been locks, with the `id_suffix` of their author; empty: another mount."""
         self.on_granted: Callable[[bytes, int], None] = lambda store_id, inode: None
 
     @property
@@ -121,8 +121,8 @@ class Leases:
             self._follow_session()
             if grant is not None and key not in self._recalled and session == self._session:
                 self._held.setdefault(key, _HeldLease(self._now()))
-                if grant.is_handed_over:
-                    self.handed_over[key] = True
+                for name, author in grant.released:
+                    self.released[key, name] = author
                 self.on_granted(*key)
         finally:
             self._recalled.discard(key)

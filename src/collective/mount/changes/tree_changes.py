@@ -157,7 +157,7 @@ class TreeChanges:
 
     async def _lock_taken(self, key: DirectoryKey, parent_ino: int, name: bytes) -> None:
         """A name that was created exclusively may be a lock, whose holder has to see what the last one wrote."""
-        is_handover = self._leases.handed_over.pop(key, False)
+        is_handover = self._leases.released.pop((key, name), None) not in (None, self._author.id_suffix)
         await self._files.lock_taken(self._guarded_by(parent_ino, name), is_handover=is_handover)
 
     def _guarded_by(self, parent_ino: int, name: bytes) -> int:

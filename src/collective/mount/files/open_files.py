@@ -78,7 +78,7 @@ class OpenedFile(NamedTuple):
 
 class OpenFiles:
     """All open files of a mount. `written` is None where nothing can be written. A session with the kernel sets
-    `is_locked`, `invalidate`, `invalidations_of`, `revalidate` and `catch_up`."""
+    `is_locked`, `is_locked_exclusively`, `invalidate`, `invalidations_of`, `revalidate` and `catch_up`."""
 
     def __init__(
         self,
@@ -102,6 +102,7 @@ class OpenFiles:
         """By ino, the content whose pages the kernel has; None if that is unknown."""
         self.ends = KnownEnds()
         self._size_locks = WeakValueDictionary[int, asyncio.Lock]()
+        self.is_locked_exclusively: Callable[[int], bool] = lambda ino: False
         self.is_locked: Callable[[int], bool] = lambda ino: False
         """Whether a program of this machine has locked the file."""
         self.invalidate: Callable[[Invalidation], Coroutine[None, None, None]] = _nothing_cached
@@ -124,7 +125,7 @@ class OpenFiles:
 
     async def _show_present(self, guarded_ino: int, *, is_handover: bool) -> None:
         """Open files switch at once: if their program locked them before its next read, that would pin the old content.
-        The guarded file does even if it is locked, since mail programs call fcntl(2) first."""
+        The guarded file does even if it is locked exclusively, since mail programs call fcntl(2) first."""
         if is_handover and self.catch_up is not None:
             await self.catch_up(self.stale())
         for opened in [one for one in self._open.values() if is_handover or one.ino == guarded_ino]:
@@ -137,7 +138,8 @@ class OpenFiles:
                 if not opened.handles or self._dirty(opened.ino) is not None:
                     continue
                 is_old = opened.key != self._key(self._view.content(self._view.get(opened.ino)))
-                if is_old and (opened.ino == guarded_ino or not self.is_locked(opened.ino)):
+                is_guarded = is_old and opened.ino == guarded_ino and self.is_locked_exclusively(opened.ino)
+                if is_guarded or (is_old and not self.is_locked(opened.ino)):
                     self._unpin(opened)
                     await self.invalidate(Invalidation(opened.ino))
 
@@ -278,6 +280,8 @@ class OpenFiles:
     def close_flushed(self, ino: int, *, also_open: bool = False) -> None:
         """Before a rename or link: flushed handles stop counting as writers, so the content is queued first.
         `also_open`: so do the others, until their next write; a deferred content stays deferred, as at a close."""
+        if also_open and self._written is not None and self._written.write_back.is_in_transaction(ino):
+            return  # it would be taken for a database whose program died, and other homes would roll it back
         opened = self._open.get(ino)
         for handle in opened.handles if opened is not None else ():
             if handle.flushed or also_open:

@@ -162,7 +162,7 @@ async def _configure(
         raise Unreachable(f"{directory} is mounted but does not answer: {error.strerror}") from None
     problem = raise_read_ahead(directory, settings.kernel_read_ahead_bytes)
     if (entry := find_mount(directory)) is not None:
-        files.is_locked = entry.is_locked
+        files.is_locked, files.is_locked_exclusively = entry.is_locked, partial(entry.is_locked, exclusively=True)
     observer.info("mount.ready", kernel_read_ahead=not problem, kernel_requests=limit.requests, reason=problem)
 
 

@@ -307,6 +307,10 @@ class WriteBack:
         if journal is not None:
             self._flusher.ask(journal, last=True)  # other homes need it to repair the database
 
+    def is_in_transaction(self, ino: int) -> bool:
+        """Whether a file is a database with an unsent rollback journal or log."""
+        return self._journal_of(ino) is not None
+
     def _transaction_journal(self, file: DirtyFile) -> DirtyFile | None:
         """The rollback journal or log of a database that is in the middle of a transaction."""
         return self._journal_of(file.ino) if file.in_place else None

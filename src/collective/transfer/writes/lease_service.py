@@ -112,10 +112,11 @@ class LeaseService:
                 if not self._marked:
                     self._set_mark(out=True)
                 self._recall_oldest(session)
+                released = self.table.released(directory, now)
                 return lane_pb2.LeaseDirectoryReply(
                     granted=True,
                     term_milliseconds=int(TERM_SECONDS * 1000),
-                    handed_over=self.table.is_handed_over(directory, now),
+                    released=[lane_pb2.ReleasedName(name=name, author=by) for name, by in released.items()],
                 )
             if answer.lapsed:
                 raise _lapsed()

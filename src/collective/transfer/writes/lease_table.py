@@ -21,7 +21,7 @@ the change. A coordinator that starts while leases of an earlier run may exist g
 Directories in which a session has unsent changes (`claim`) are its own until they are recalled, like leases.
 """
 
-from collections import Counter
+from collections import Counter, deque
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass, field
@@ -37,7 +37,8 @@ BUSY_RETRY_SECONDS = 0.010
 LEASES_PER_SESSION = 8192  # then the oldest are recalled; a mount rarely changes more directories at once
 RECALLED_SHARE = 32  # at that limit, one in so many: a call for each lease would add a tenth to the cost of a file
 RELEASED_SECONDS = 10.0  # by then the entry of a removal has reached the other homes
-RELEASED_NAMES = 4096
+RELEASED_DIRECTORIES = 256
+RELEASED_PER_DIRECTORY = 64  # a lock is removed after what its holder removed
 
 Directory = tuple[bytes, int]
 """(store id, inode number within the store)"""
@@ -73,7 +74,7 @@ class LeaseTable:
         self._recalled: set[Directory] = set()
         self._busy: Counter[Directory] = Counter()
         self._wanted: Counter[Directory] = Counter()
-        self.removed_at = BoundedMap[Directory, float](RELEASED_NAMES)  # when each last lost a name
+        self._removed = BoundedMap[Directory, deque[tuple[bytes, bytes, float]]](RELEASED_DIRECTORIES)
 
     # ------------------------------------------------------------ sessions
 
@@ -144,9 +145,13 @@ class LeaseTable:
         """Whether a mount waits for its lease."""
         return directory in self._wanted
 
-    def is_handed_over(self, directory: Directory, now: float) -> bool:
-        """Whether a name has just been removed there. It may be a lock, which the lease's next holder takes."""
-        return now < self.removed_at.get(directory, -inf) + RELEASED_SECONDS
+    def note_removal(self, directory: Directory, name: bytes, author: bytes, now: float) -> None:
+        removed = self._removed[directory] = self._removed.get(directory) or deque(maxlen=RELEASED_PER_DIRECTORY)
+        removed.append((name, author, now))
+
+    def released(self, directory: Directory, now: float) -> dict[bytes, bytes]:
+        """Names that have just been removed there, with the author. One may be a lock that the lease's holder takes."""
+        return {name: author for name, author, at in self._removed.get(directory, ()) if now < at + RELEASED_SECONDS}
 
     def is_left_alone(self, directory: Directory, now: float) -> bool:
         """Whether no mount changes the directory from memory, or waits to do so."""

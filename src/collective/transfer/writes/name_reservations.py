@@ -23,7 +23,7 @@ from collective.catalog.commit.preconditions import ReservedNames, named_places,
 from collective.core.address import MAX_NAME_BYTES
 from collective.core.bounded_map import BoundedMap
 from collective.core.clustered_ids import AUTHOR_BYTES
-from collective.transfer.writes.lease_table import RELEASED_NAMES, RELEASED_SECONDS, Directory, LeaseTable
+from collective.transfer.writes.lease_table import RELEASED_SECONDS, Directory, LeaseTable
 from collective.wire import feed_pb2, submit_pb2
 
 RESERVED_SECONDS = 15.0
@@ -31,6 +31,8 @@ RESERVED_SECONDS = 15.0
 when the other home is gone."""
 
 NAMES_PER_MEMBER = 1024  # beyond so many reservations, a member creates names by compare-and-set changes
+
+RELEASED_NAMES = 4096
 
 Author = tuple[str, bytes]
 """(member domain, the end of an operation's id), which tells that member's mounts apart"""
@@ -110,7 +112,7 @@ class NameReservations:
         """Remember the names that committed operations have removed."""
         for (parent, name), author in _removals(operations).items():
             self._released[store_id, (parent, name[:MAX_NAME_BYTES])] = author, now
-            self._leases.removed_at[store_id, parent] = now
+            self._leases.note_removal((store_id, parent), name[:MAX_NAME_BYTES], author[1], now)
 
     def is_handed_over(self, store_id: bytes, operation: feed_pb2.TreeOperation, now: float) -> bool:
         """Whether another mount has just removed the name. It may be a lock, whose next holder has to see what the
