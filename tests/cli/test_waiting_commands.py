@@ -10,7 +10,7 @@ import click
 import pytest
 from click.testing import CliRunner
 
-from collective.cli import calls, files, mount_flush, names, trash
+from collective.cli import calls, copy_move, files, mount_flush, names, trash
 from collective.core.errors import Unreachable
 from collective.core.unix_sockets import socket_address
 from collective.daemon.home_folder import HomeFolder
@@ -18,14 +18,14 @@ from collective.net.rpc.calls import ConnectionFailed
 from collective.wire import control_pb2
 
 
-@pytest.mark.parametrize(("command", "words"), [(names.mv, "/a/b /a/c"), (names.rm, "/a/b"), (trash.list_, "/a/b")])
+@pytest.mark.parametrize(("command", "words"), [(copy_move.mv, "/a/b /a/c"), (names.rm, "/a/b"), (trash.list_, "/a/b")])
 def test_a_command_waits_for_the_backlog_of_mounts_first(
     monkeypatch: pytest.MonkeyPatch, command: click.Command, words: str
 ) -> None:
     control = Mock(call=AsyncMock(side_effect=lambda request, reply_type, seconds: reply_type()))
     for module in (calls, mount_flush):
         monkeypatch.setattr(module, "open_control", lambda *_, **__: nullcontext(control))
-    for module in (names, trash):
+    for module in (copy_move, names, trash):
         monkeypatch.setattr(module, "current_folder", Mock)
     assert not CliRunner().invoke(command, words, catch_exceptions=False).exit_code
     flush = control.call.await_args_list[-2].args[0]  # just before the request
