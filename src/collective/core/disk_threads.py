@@ -2,10 +2,11 @@
 
 import errno
 import itertools
+import os
 import threading
 from collections.abc import Callable
 from concurrent.futures import Future, ThreadPoolExecutor, wait
-from contextlib import closing, suppress
+from contextlib import suppress
 from pathlib import Path
 from queue import SimpleQueue
 from typing import Any
@@ -14,6 +15,8 @@ SPIN_UP_SECONDS = 20.0  # a large disk takes 10 to 15
 LOOP_SECONDS = 1.0  # for an event loop that serves others: leases forgive one lost second
 
 _overdue: dict[Path, Future[Any]] = {}  # by folder, the last call that was left behind
+_idle: list[DiskThreads] = []  # between the calls of `unless_hung`; a new thread for each wakes an idle processor more
+os.register_at_fork(after_in_child=_idle.clear)
 
 
 class DiskThreads:
@@ -85,12 +88,17 @@ def unless_hung[T](folder: Path, work: Callable[[], T], seconds: float | None = 
     call has returned.
     """
     if folder not in _overdue or _overdue[folder].done():
-        with closing(DiskThreads(1)) as thread:
-            try:
-                call = thread.submit(work)
-            except RuntimeError:
-                return work()
+        try:
+            thread = _idle.pop()
+        except IndexError:
+            thread = DiskThreads(1)
+        try:
+            call = thread.submit(work)
+        except RuntimeError:
+            return work()
         if wait([call], seconds or SPIN_UP_SECONDS).done:
+            _idle.append(thread)
             return call.result()
+        thread.close()
         _overdue[folder] = call
     raise TimeoutError(errno.ETIMEDOUT, "the disk does not answer", str(folder))

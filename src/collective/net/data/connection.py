@@ -22,6 +22,7 @@ from typing import cast
 from collective.core.buffers import BufferPool
 from collective.core.clock import Clock
 from collective.core.errors import CollectiveError, Corrupt, Refused, Unreachable
+from collective.core.full_seconds import up_to
 from collective.core.observe import Observer
 from collective.core.sizes import KIB
 from collective.core.tasks import is_set_within
@@ -378,7 +379,7 @@ class DataConnection(asyncio.BufferedProtocol):
         if self._outgoing.is_idle and self._incoming.is_idle and silent_seconds > limits.idle_seconds:
             self.refuse(Unreachable("closed after a long time without calls"))
             return
-        self._restart_timer(min(limits.stall_seconds, limits.idle_seconds) / 4, self._check)
+        self._restart_timer(up_to(min(limits.stall_seconds, limits.idle_seconds) / 4), self._check)
 
     # ------------------------------------------------------------ frames
 
