@@ -11,11 +11,11 @@ from support.catalogs import TestFederation, a_layout
 from collective.catalog import Catalog, DataStore, datastores, holdings
 from collective.catalog.commit import inode_numbers
 from collective.catalog.commit.batch import commit_operations
-from collective.catalog.commit.conflicts import list_conflicts
 from collective.catalog.commit.inode_numbers import BLOCK_COUNT
 from collective.catalog.commit.preconditions import NUMBER_FIELDS, token_of
 from collective.catalog.queries.changed_folders import ChangedFolders
 from collective.catalog.rights import revoke
+from collective.catalog.state.conflict_records import list_conflicts
 from collective.catalog.tree.namespace import conflict_name
 from collective.catalog.tree.operations import MAX_NUMBER, RENAME_EXCHANGE
 from collective.chunks import page_name
@@ -186,7 +186,7 @@ def test_a_taken_name_gives_a_conflict_name(bench: Bench) -> None:
     assert words(bench.commit(bench.write(number, b"his", b"his too"))) == ["APPLIED"]
     assert words(bench.commit(bench.move(number, (1, b"film.mkv"), (1, b"other.mkv")))) == ["APPLIED"]
     assert bench.tree() == {b"film.mkv": b"hers", b"other.mkv": b"his too"}
-    (told,) = list_conflicts(bench.alice.writer)
+    (told,) = list_conflicts(bench.alice.writer.database)
     assert (told.writer, told.wanted, told.kept) == (BOB, b"film.mkv", kept)
 
 
@@ -243,7 +243,7 @@ def test_a_file_that_is_gone_comes_back_under_a_conflict_name(bench: Bench) -> N
         b"a/" + conflict_name(b"file", BOB, DAY_NS, late.id.random): b"later",
         b"a/" + conflict_name(b"new", BOB, DAY_NS, lost.id.random): b"n",
     }
-    assert list_conflicts(bench.alice.writer)[0].wanted == b"a/b/new"
+    assert list_conflicts(bench.alice.writer.database)[0].wanted == b"a/b/new"
 
 
 def test_a_link_outlives_the_removal_of_its_file(bench: Bench) -> None:
@@ -366,7 +366,7 @@ def test_exact_changes_are_told_and_not_done(bench: Bench) -> None:
     assert words(outcomes) == ["MISSED"] * len(missed)
     assert [outcome.errno for outcome in outcomes] == list(missed)
     assert bench.tree() == before
-    assert list_conflicts(bench.alice.writer) == []
+    assert list_conflicts(bench.alice.writer.database) == []
 
 
 def test_rights_are_judged_where_it_is_committed(bench: Bench) -> None:
@@ -752,7 +752,7 @@ def test_a_change_whose_result_holds_is_applied_once(bench: Bench) -> None:
     same = [bench.move(mail, (1, b"new"), (1, b"cur"))]
     assert words(bench.commit(*same, compare_and_set=True)) == ["MISSED"], "a waiting program may want a lock"
     assert words(bench.commit(*same)) == ["APPLIED"]
-    assert (bench.tree(), list_conflicts(bench.alice.writer)) == ({b"cur": b"mail"}, [])
+    assert (bench.tree(), list_conflicts(bench.alice.writer.database)) == ({b"cur": b"mail"}, [])
     bench.commit(bench.move(mail, (1, b"cur"), (1, b"new"), writer=ALICE), writer=ALICE)
     assert words(bench.commit(*same)) == ["APPLIED"]
     assert bench.tree() == {b"new": b"mail"}

@@ -4,6 +4,7 @@ import hashlib
 import os
 import subprocess
 from concurrent.futures import ThreadPoolExecutor
+from operator import itemgetter
 from pathlib import Path
 
 import pytest
@@ -185,11 +186,18 @@ def test_changes_that_met_are_both_kept_and_named(pair: tuple[Home, Home], tmp_p
     status = alice.status()
     assert len(status["conflicts"]) >= 3
     assert any("conflict names" in finding["message"] for finding in status["findings"])
+    keys = itemgetter("datastore", "wanted", "kept", "writer", "resolved")
+    at_bob = bob.status()
+    assert sorted(map(keys, at_bob["conflicts"])) == sorted(map(keys, status["conflicts"])), "their writer is told too"
+    assert any("conflict names" in finding["message"] for finding in at_bob["findings"])
     for row in status["conflicts"][1:]:
         alice.run("rm", "-r", row["kept"])
     wait_for(lambda: all(row["resolved"] for row in alice.status()["conflicts"][1:]), "the removals to resolve them")
+    wait_for(lambda: sum(not row["resolved"] for row in bob.status()["conflicts"]) <= 1, "bob to see that")
     alice.ok("datastore", "delete", "-r", "/media")
-    wait_for(lambda: "conflict" not in alice.run("status").out, "the resolved conflicts to leave the status")
+    wait_for(
+        lambda: all("conflict" not in home.run("status").out for home in pair), "both to stop listing them"
+    )
     assert [row["resolved"] for row in alice.status()["conflicts"]] == [True] * len(status["conflicts"])
 
 

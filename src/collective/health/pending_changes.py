@@ -1,6 +1,6 @@
 """The part of the report about changes: waiting in mounts or for other members, refused, or in conflict."""
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from functools import cached_property, partial
 from itertools import islice
@@ -8,8 +8,8 @@ from typing import Any, Protocol
 
 from collective.catalog import Catalog
 from collective.catalog.commit import outbox
-from collective.catalog.commit.conflicts import ConflictReport, list_conflicts
-from collective.catalog.models import path_text
+from collective.catalog.models import DataStore, path_text
+from collective.catalog.state.conflict_records import ConflictReport, list_conflicts
 from collective.core.errors import Refused, names_removal
 from collective.core.sizes import format_count, format_size
 from collective.core.unsent_count import format_unsent
@@ -71,19 +71,25 @@ class ChangesReport:
 
     @cached_property
     def conflicts(self) -> list[dict[str, Any]]:
-        """What was kept under another name in own DataStores, newest first. Older ones of the last day follow, so that
-        resolved ones do not crowd out the others."""
-        rows = [self._conflict(one) for one in list_conflicts(self.catalog.writer, CONFLICTS_LISTED)]
+        """What was kept under another name, newest first: in own DataStores, and of this home's changes of the last day
+        in others. Older ones of the last day follow, so that resolved ones do not crowd out the others."""
+        database, since_ms = self.catalog.reader.database, int((self.catalog.clock.wall() - CONFLICT_SECONDS) * 1000)
+        rows = [*self._rows(list_conflicts(database, CONFLICTS_LISTED), since_ms)]
         if resolved := sum(row["resolved"] for row in rows):
-            since_milliseconds = int((self.catalog.clock.wall() - CONFLICT_SECONDS) * 1000)
-            older = list_conflicts(self.catalog.writer, CONFLICTS_CHECKED, since_milliseconds)[CONFLICTS_LISTED:]
-            rows += islice((row for row in map(self._conflict, older) if not row["resolved"]), resolved)
+            older = list_conflicts(database, CONFLICTS_CHECKED, since_ms)[CONFLICTS_LISTED:]
+            rows += islice((row for row in self._rows(older, since_ms) if not row["resolved"]), resolved)
         return rows
 
-    def _conflict(self, conflict: ConflictReport) -> dict[str, Any]:
-        store = self.catalog.reader.store(conflict.store_id)
+    def _rows(self, conflicts: Iterable[ConflictReport], since_ms: int) -> Iterator[dict[str, Any]]:
+        for conflict in conflicts:
+            store = self.catalog.reader.find_store(conflict.store_id)
+            is_fresh = conflict.at_milliseconds > since_ms
+            if store and (store.owner == self.catalog.own_domain or (is_fresh and store.readable)):
+                yield self._row(conflict, store)
+
+    def _row(self, conflict: ConflictReport, store: DataStore) -> dict[str, Any]:
         top = store.path
-        kept, find = top + b"/" + conflict.kept, partial(self.catalog.reader.tree.find, owner=self.catalog.own_domain)
+        kept, find = top + b"/" + conflict.kept, partial(self.catalog.reader.tree.find, owner=store.owner)
         try:
             # a folder that is gone may only have been renamed
             is_resolved = find(kept) is None and find(kept.rpartition(b"/")[0]) is not None

@@ -13,10 +13,10 @@ from contextlib import suppress
 from functools import cached_property
 
 from collective.catalog.commit.inode_numbers import usable_by
-from collective.catalog.commit.preconditions import CommitView, changed_inode, named_places
+from collective.catalog.commit.preconditions import CommitView, changed_inode
 from collective.catalog.feeds.writer import FeedWriter
 from collective.catalog.permissions import Verdict
-from collective.catalog.tree.operations import ROOT_NUMBER, InodeRow
+from collective.catalog.tree.operations import ROOT_NUMBER, InodeRow, named_places
 from collective.core.address import FederatedAddress, parse_address
 from collective.core.errors import Refused
 from collective.wire import feed_pb2

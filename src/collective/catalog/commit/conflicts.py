@@ -21,7 +21,6 @@ from collective.catalog.commit.preconditions import (
     CommitView,
     Obstacle,
     Violation,
-    named_places,
     new_name,
     number_fields,
     numbers_of,
@@ -29,11 +28,11 @@ from collective.catalog.commit.preconditions import (
 )
 from collective.catalog.feeds.writer import FeedWriter
 from collective.catalog.models import earlier_content, is_damaged
+from collective.catalog.state.conflict_records import ConflictReport, record_conflict
 from collective.catalog.tree.namespace import conflict_name
-from collective.catalog.tree.operations import RENAME_EXCHANGE, ROOT_NUMBER
+from collective.catalog.tree.operations import RENAME_EXCHANGE, ROOT_NUMBER, named_places
 from collective.wire import feed_pb2
 
-MAX_CONFLICTS = 10_000  # that are remembered for the report
 NEW_FILE = stat.S_IFREG | 0o644
 LINKED = b"link"  # in place of a content. Writes do not follow it: they may be meant for another name than the link
 REDIRECT_SECONDS = 365 * 86_400
@@ -47,25 +46,6 @@ class RelocatedChange:
     parent: int
     name: bytes
     reason: str
-
-
-@dataclass(frozen=True)
-class ConflictReport:
-    """A change that was kept under another name; paths within the DataStore."""
-
-    at_milliseconds: int
-    store_id: bytes
-    writer: str
-    wanted: bytes
-    kept: bytes
-    reason: str
-
-
-def list_conflicts(writer: FeedWriter, limit: int = 100, since_milliseconds: int = 0) -> list[ConflictReport]:
-    """The newest conflicts in own DataStores, newest first."""
-    columns = "at_ms, feed_id, writer, wanted, kept, reason"
-    query = f"SELECT {columns} FROM conflicts WHERE at_ms >= ? ORDER BY number DESC LIMIT ?"
-    return [ConflictReport(*row) for row in writer.database.rows(query, since_milliseconds, limit)]
 
 
 class ContentAttributes:
@@ -223,10 +203,9 @@ class ConflictResolver:
 
     def record(self, id_: feed_pb2.OperationId, kept: RelocatedChange) -> None:
         """Remember where a change was kept, for the report and for a writer that sends it again."""
-        columns = "at_ms, feed_id, writer, random, wanted, kept, name, reason"
         path = self._view.path(kept.parent, kept.name)
-        row = self._now_ms, *self._row_key, id_.random, kept.wanted, path, kept.name, kept.reason
-        self._writer.database.execute(f"INSERT OR REPLACE INTO conflicts ({columns}) VALUES ({'?, ' * 7}?)", *row)
+        report = ConflictReport(self._now_ms, *self._row_key, kept.wanted, path, kept.reason)
+        record_conflict(self._writer.database, id_.random, report)
 
     def recorded(self, id_: feed_pb2.OperationId) -> tuple[bytes, str] | None:
         """The other name that a committed change got, and why."""
@@ -234,10 +213,7 @@ class ConflictResolver:
         return self._writer.database.row(query, id_.writer, id_.random)
 
     def forget_old(self) -> None:
-        """Delete old reports and redirects. A writer that returns after so long gets one more conflict file, and loses
-        nothing."""
-        oldest = "DELETE FROM conflicts WHERE number <= (SELECT max(number) FROM conflicts) - ?"
-        self._writer.database.execute(oldest, MAX_CONFLICTS)
+        """Delete old redirects. A writer that returns after so long gets one more conflict file, and loses nothing."""
         before_ms = self._now_ms - REDIRECT_SECONDS * 1000
         for table in ("name_detours", "inode_detours"):
             self._writer.database.execute(f"DELETE FROM {table} WHERE at_ms < ?", before_ms)

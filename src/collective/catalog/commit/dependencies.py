@@ -12,9 +12,10 @@ import errno
 from collections import defaultdict
 from collections.abc import Container, Iterator, Sequence
 
-from collective.catalog.commit.preconditions import CommitView, changed_inode, content_of, expectation_of, named_places
+from collective.catalog.commit.preconditions import CommitView, changed_inode, content_of, expectation_of
 from collective.catalog.database.connection import Database
 from collective.catalog.queries.reader import Reader
+from collective.catalog.tree.operations import named_places
 from collective.wire import feed_pb2, submit_pb2
 
 Key = tuple[str | int, int | bytes]

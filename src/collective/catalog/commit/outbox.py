@@ -24,7 +24,7 @@ from operator import itemgetter
 from typing import Protocol
 
 from collective.catalog.commit.dependencies import LASTING, DiscardedChanges, is_blocking
-from collective.catalog.commit.preconditions import changed_inode, named_places
+from collective.catalog.commit.preconditions import changed_inode
 from collective.catalog.commit.queued_files import QueuedFiles
 from collective.catalog.feeds.writer import FeedWriter
 from collective.catalog.holdings import put_pages
@@ -32,6 +32,7 @@ from collective.catalog.models import DataStore
 from collective.catalog.queries.joined_tree import JoinedTree
 from collective.catalog.state.validation import ID_BYTES
 from collective.catalog.tree.namespace import located
+from collective.catalog.tree.operations import named_places
 from collective.core.errors import Full, NotFound, Refused, names_removal
 from collective.core.sizes import MIB, by_size
 from collective.wire import control_pb2, feed_pb2, submit_pb2

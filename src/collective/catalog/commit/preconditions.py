@@ -19,7 +19,14 @@ from collective.catalog.models import DataStore
 from collective.catalog.queries.reader import Reader
 from collective.catalog.tree.inode_tables import InodeTables
 from collective.catalog.tree.namespace import NUMBER_BITS, NUMBER_MASK
-from collective.catalog.tree.operations import MAX_DEPTH, RENAME_EXCHANGE, RENAME_NO_REPLACE, ROOT_NUMBER, InodeRow
+from collective.catalog.tree.operations import (
+    MAX_DEPTH,
+    RENAME_EXCHANGE,
+    RENAME_NO_REPLACE,
+    ROOT_NUMBER,
+    InodeRow,
+    named_places,
+)
 from collective.wire import feed_pb2
 
 NUMBER_FIELDS: dict[type[Message], tuple[str, ...]] = {  # that hold inode numbers, of changes and expectations
@@ -52,18 +59,6 @@ def expectation_of(inode: int, content: feed_pb2.Content) -> feed_pb2.Expectatio
     return feed_pb2.Expectation(content=expected)
 
 
-def named_places(operation: feed_pb2.TreeOperation) -> list[tuple[int, bytes]]:
-    """(parent, name) of the names that a change takes or gives, in that order."""
-    match operation.WhichOneof("change"):
-        case "create" | "link" | "unlink" as kind:
-            change = getattr(operation, kind)
-            return [(change.parent, change.name)]
-        case "rename":
-            rename = operation.rename
-            return [(rename.from_parent, rename.from_name), (rename.to_parent, rename.to_name)]
-    return []
-
-
 def content_of(operation: feed_pb2.TreeOperation) -> feed_pb2.Content:
     """What a change brings; empty for one that brings none."""
     return operation.create.content if operation.HasField("create") else operation.set_content.content
@@ -81,7 +76,7 @@ class CommitView:
         self.store = store
         tree = 0 if store.is_deleted else store.store_number  # a deleted one has no folder to write in
         self.tables = InodeTables(reader.database, tree, reader.head(store.feed_id).seq + 1, 0)
-        self.node, self.place = self.tables.find, self.tables.place
+        self.node, self.place, self.path = self.tables.find, self.tables.place, self.tables.path
         namespace = reader.tree.committed().namespace
         self._roots = namespace.roots
         self._nested = {  # by folder, the names that lead to DataStores inside this one
@@ -136,14 +131,6 @@ class CommitView:
             if place is None:
                 return
             number = place[0]
-
-    def path(self, number: int, *below: bytes) -> bytes:
-        """The path of an inode within the DataStore, or the last that it had, with names below it; b"" for the root."""
-        names = list(reversed(below))
-        while number != ROOT_NUMBER and len(names) <= MAX_DEPTH and (place := self.tables.last_place(number)):
-            number, name = place
-            names.append(name)
-        return b"/".join(reversed(names))
 
 
 def _token(node: InodeRow) -> bytes:

@@ -9,6 +9,7 @@ from collective.catalog.entries.entry import ParsedEntry, decrypt_part, epoch_st
 from collective.catalog.permissions import path_covers
 from collective.catalog.queries.reader import read_key
 from collective.catalog.state.attempts import attempt
+from collective.catalog.state.conflict_records import record_queued_conflicts
 from collective.catalog.state.validation import check_layout
 from collective.catalog.tree.inode_tables import InodeTables, make_root
 from collective.catalog.tree.operations import MAX_NUMBER, ROOT_NUMBER
@@ -140,15 +141,15 @@ def _apply_encrypted(
             next_number = max(next_number, lease.first + lease.count)
     statement = "UPDATE store_numbers SET next_number = max(next_number, ?) WHERE store = ?"
     database.execute(statement, min(next_number, MAX_NUMBER), tree)
-    _drop_queued(database, entry.header.feed_id, operations)
+    if database.has("SELECT 1 FROM staged LIMIT 1"):
+        record_queued_conflicts(database, entry.header.feed_id, tables, operations, _time_ns(entry) // 1_000_000)
+        _drop_queued(database, entry.header.feed_id, operations)
     _note_moved_folders(database, entry.header.feed_id, tables.changed_names)
     return ""
 
 
 def _drop_queued(database: Database, store_id: bytes, operations: Sequence[feed_pb2.TreeOperation]) -> None:
     """What came back in an entry is not queued any more."""
-    if not database.has("SELECT 1 FROM staged LIMIT 1"):
-        return
     ids = [(one.id.writer, one.id.random, store_id) for one in operations]
     if database.execute_many("DELETE FROM staged WHERE writer = ? AND random = ? AND feed_id = ?", ids) > 0:
         database.increment("staged")

@@ -18,7 +18,7 @@ from operator import attrgetter, itemgetter
 
 from collective.catalog.database.connection import Database
 from collective.catalog.models import earlier_content
-from collective.catalog.tree.operations import ROOT_NUMBER, InodeRow, apply_operation, bounded
+from collective.catalog.tree.operations import MAX_DEPTH, ROOT_NUMBER, InodeRow, apply_operation, bounded
 from collective.wire import feed_pb2
 
 # A change's place in its store: seq of the entry times this, plus its place in the entry (at most 1,024 operations).
@@ -144,6 +144,14 @@ class InodeTables:
         """As `place`; of an inode that is gone, where it lost its last name."""
         query = "SELECT parent, name FROM gone WHERE store = ? AND inode = ?"
         return self.place(number) or self._gone.get(number) or self._database.row(query, self._store, bounded(number))
+
+    def path(self, number: int, *below: bytes) -> bytes:
+        """The path of an inode within the DataStore, or the last that it had, with names below it; b"" for the root."""
+        names = list(reversed(below))
+        while number != ROOT_NUMBER and len(names) <= MAX_DEPTH and (place := self.last_place(number)):
+            number, name = place
+            names.append(name)
+        return b"/".join(reversed(names))
 
     def parent_of(self, directory: int) -> int | None:
         place = self.place(directory)

@@ -178,3 +178,8 @@ def conflict_name(name: bytes, writer: str, time_ns: int, random: bytes, digits:
     if len(stem) > stem_bytes:
         stem = stem[:stem_bytes].decode(errors="ignore").encode() or stem[:stem_bytes]
     return stem + mark + extension
+
+
+def is_conflict_name_of(name: bytes, random: bytes) -> bool:
+    """Whether `conflict_name` may have made a name for the operation whose id has this random part."""
+    return b" (conflict " in name and b" " + random[:2].hex().encode() in name

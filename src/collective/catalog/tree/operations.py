@@ -27,6 +27,18 @@ MAX_NUMBER = 1 << 40  # inode numbers share st_ino with 24 bits of prefix
 _KINDS = (stat.S_IFREG, stat.S_IFDIR, stat.S_IFLNK, stat.S_IFIFO, stat.S_IFSOCK, stat.S_IFCHR, stat.S_IFBLK)
 
 
+def named_places(operation: feed_pb2.TreeOperation) -> list[tuple[int, bytes]]:
+    """(parent, name) of the names that a change takes or gives, in that order."""
+    match operation.WhichOneof("change"):
+        case "create" | "link" | "unlink" as kind:
+            change = getattr(operation, kind)
+            return [(change.parent, change.name)]
+        case "rename":
+            rename = operation.rename
+            return [(rename.from_parent, rename.from_name), (rename.to_parent, rename.to_name)]
+    return []
+
+
 class _SkipError(Exception):
     """The operation makes no sense here; the reason."""
 

@@ -13,8 +13,7 @@ Both lead to the same tree. Operations keep their ids and their places, and touc
 from collections.abc import Iterable, Sequence
 from typing import NamedTuple
 
-from collective.catalog.commit.preconditions import named_places
-from collective.catalog.tree.operations import RENAME_EXCHANGE
+from collective.catalog.tree.operations import RENAME_EXCHANGE, named_places
 from collective.wire import feed_pb2
 
 

@@ -5,9 +5,10 @@ from functools import partial
 from operator import attrgetter, itemgetter
 
 from collective.catalog import Reader, located
-from collective.catalog.commit.preconditions import content_of, named_places
+from collective.catalog.commit.preconditions import content_of
 from collective.catalog.models import NO_CONTENT
 from collective.catalog.tree.namespace import NUMBER_MASK
+from collective.catalog.tree.operations import named_places
 from collective.core.errors import CollectiveError, NotFound
 from collective.core.layout import INLINE_LIMIT_BYTES
 from collective.mount.journal.journal import Journal

@@ -19,7 +19,8 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
 
-from collective.catalog.commit.preconditions import ReservedNames, named_places, new_name
+from collective.catalog.commit.preconditions import ReservedNames, new_name
+from collective.catalog.tree.operations import named_places
 from collective.core.address import MAX_NAME_BYTES
 from collective.core.bounded_map import BoundedMap
 from collective.core.clustered_ids import AUTHOR_BYTES
