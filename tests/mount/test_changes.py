@@ -206,3 +206,14 @@ def test_a_file_that_became_a_folder_under_its_number_loses_its_entry(names: Mem
     cache, folder = KernelCache(names, 5.0), names.get(names.make_directory(b"a"))
     cache.add(folder._replace(mode=stat.S_IFREG | 0o644), 0.0, ROOT_INO, b"a")
     assert stale(cache, 1.0) == [Invalidation(ROOT_INO, b"a")]
+
+
+def test_names_that_begin_others_are_compared_by_the_page_too(
+    names: MemoryNames, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Between "1" and "11" lie the 111 names that begin with "10"."""
+    folder, cache = names.make_directory(b"folder"), KernelCache(names, 5.0)
+    for number in range(2000):
+        cache.add(names.get(names.make_file(b"%d" % number, b"1", folder)), 0.0, folder, b"%d" % number)
+    monkeypatch.setattr(names, "lookup", lambda *asked: pytest.fail(f"{asked} was looked up singly"))
+    assert stale(cache, 1.0) == []

@@ -286,8 +286,9 @@ class KernelCache:
         its query. The caller looks up the others, which are gone or unlisted (a user's trash), one by one."""
         begin = 0
         while len(names) - begin >= WORTH_A_PAGE:
+            just_before = names[begin][:-1] + bytes([names[begin][-1] - 1, 0xFF])
             try:
-                page = self._names.list(parent_ino, names[begin][:-1], PAGE)
+                page = self._names.list(parent_ino, just_before, PAGE)
             except CollectiveError:  # gone, or not readable any more: each is asked for itself
                 return
             end = bisect_right(names, page[-1][0]) if len(page) == PAGE else len(names)
