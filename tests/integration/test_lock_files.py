@@ -86,16 +86,20 @@ def test_mails_that_are_added_under_a_dot_lock_all_reach_one_file(turns: list[Pa
 
 
 def test_a_dot_lock_does_not_store_a_large_file_for_each_edit(federation: Federation, turns: list[Path]) -> None:
-    database, lock = turns[0] / "database", turns[0] / "database.lock"
+    """Nor does it hold back the last edit, or hide from `restore` that the file is open."""
+    alice, database, lock = federation.homes["alice"], turns[0] / "database", turns[0] / "database.lock"
     database.write_bytes(os.urandom(8_000_000))
     with database.open("r+b", buffering=0) as file:
         for number in range(20):
             lock.mkdir()
-            file.write(b"%d" % number)
+            os.pwrite(file.fileno(), b"%02d" % number, 0)
             lock.rmdir()
             (turns[0] / f"marker{number}").touch()
             wait_for((turns[-1] / f"marker{number}").exists, "the friend to see what follows the release")
-    assert len(federation.homes["alice"].ok("versions", "/media/database", "--json").json["versions"]) < 15
+            if not number:
+                assert "database open for writing" in alice.run("restore", "/media", "--at", "1s").err
+    wait_for(lambda: (turns[-1] / "database").read_bytes()[:2] == b"19", "the last edit at the friend's")
+    assert len(alice.ok("versions", "/media/database", "--json").json["versions"]) < 8
 
 
 def test_a_dot_lock_beside_a_database_disturbs_no_transaction(turns: list[Path]) -> None:

@@ -135,3 +135,20 @@ def test_mapped_writes_that_do_not_fit_are_kept(federation: Federation, tmp_path
         alice.start()
     wait_for(lambda: not alice.run("get", "/media/film", tmp_path / "back").code, "the file to be sent")
     assert (tmp_path / "back").read_bytes() == content
+
+
+def test_a_reserved_file_with_a_gap_is_sent_when_its_folder_is_renamed(federation: Federation, tmp_path: Path) -> None:
+    alice = federation.found("alice", storage="60MB")
+    alice.start()
+    alice.ok("datastore", "create", "/media", "--replicas", "1")
+    for name in ("ours", "other"):
+        (tmp_path / name).mkdir()
+        alice.ok("mount", tmp_path / name)
+    folder, seen, content = tmp_path / "ours/media/incomplete", tmp_path / "other/media/done/film", os.urandom(38 * MIB)
+    folder.mkdir()
+    with (folder / "film").open("wb", buffering=0) as file:
+        os.posix_fallocate(file.fileno(), 0, 40 * MIB)
+        os.pwrite(file.fileno(), content[:MIB], 39 * MIB)
+        file.write(content)
+    folder.rename(folder.with_name("done"))
+    wait_for(lambda: seen.exists() and seen.read_bytes().startswith(content), "the content at the other mount")

@@ -195,9 +195,7 @@ def test_changes_that_met_are_both_kept_and_named(pair: tuple[Home, Home], tmp_p
     wait_for(lambda: all(row["resolved"] for row in alice.status()["conflicts"][1:]), "the removals to resolve them")
     wait_for(lambda: sum(not row["resolved"] for row in bob.status()["conflicts"]) <= 1, "bob to see that")
     alice.ok("datastore", "delete", "-r", "/media")
-    wait_for(
-        lambda: all("conflict" not in home.run("status").out for home in pair), "both to stop listing them"
-    )
+    wait_for(lambda: all("conflict" not in home.run("status").out for home in pair), "both to stop listing them")
     assert [row["resolved"] for row in alice.status()["conflicts"]] == [True] * len(status["conflicts"])
 
 

@@ -149,7 +149,7 @@ class Writer:
         else:
             await self.write_back.flush_paths(request)
             if request.no_writers:
-                self.write_back.check_no_writers(request)
+                self.write_back.check_no_writers(request, self.files.unlocked_inos())
 
     def refresh(self) -> None:
         """Call it after the database changed."""

@@ -14,6 +14,7 @@ between the check, the journal's record and the change of the view, so the tree 
 
 import asyncio
 import errno
+import math
 import os
 from collections.abc import Callable, Sequence
 from contextlib import suppress
@@ -176,7 +177,7 @@ class Commits:
         if outcome.outcome in (submit_pb2.MISSED, submit_pb2.REFUSED):
             raise OSError(outcome.errno or errno.EACCES, outcome.reason or os.strerror(outcome.errno))
         if outcome.handed_over and (place := new_name(operation)):
-            self._leases.released[(store.feed_id, place[0]), place[1]] = b""
+            self._leases.released[(store.feed_id, place[0]), place[1]] = b"", math.inf
         if store.owner != self._own_domain:
             self._view.committed.show(store, operation, of_directory=of_directory)
             if not operation.HasField("rename"):

@@ -67,8 +67,10 @@ class Leases:
         self._held = BoundedMap[DirectoryKey, _HeldLease](MAXIMUM_HELD)  # granted in that session
         self._asking: dict[DirectoryKey, asyncio.Future[None]] = {}
         self._recalled: set[DirectoryKey] = set()  # of those, before the answer came
-        self.released = BoundedMap[tuple[DirectoryKey, bytes], bytes](MAXIMUM_HELD)
-        """Removed names that may have been locks, with the `id_suffix` of their author; empty: another mount."""
+        self.grant_count = 0
+        self.released = BoundedMap[tuple[DirectoryKey, bytes], tuple[bytes, float]](MAXIMUM_HELD)
+        """Removed names that may have been locks, with the `id_suffix` of their author (empty: another mount) and the
+        number of the grant that reported them (infinite: none did)."""
         self.on_granted: Callable[[bytes, int], None] = lambda store_id, inode: None
 
     @property
@@ -121,8 +123,9 @@ class Leases:
             self._follow_session()
             if grant is not None and key not in self._recalled and session == self._session:
                 self._held.setdefault(key, _HeldLease(self._now()))
+                self.grant_count += 1
                 for name, author in grant.released:
-                    self.released[key, name] = author
+                    self.released[key, name] = author, self.grant_count
                 self.on_granted(*key)
         finally:
             self._recalled.discard(key)

@@ -47,8 +47,9 @@ class FilesByIno(Contents, Protocol):
     """What changes of names need of `mount.files.open_files.OpenFiles`."""
 
     def is_open(self, ino: int) -> bool: ...
-    def close_flushed(self, ino: int, *, also_open: bool = False) -> None: ...
-    async def lock_taken(self, guarded_ino: int, *, is_handover: bool) -> None: ...
+    def close_flushed(self, ino: int) -> None: ...
+    def lock_released(self, ino: int) -> None: ...
+    async def lock_taken(self, guarded_ino: int, *, is_handover: bool) -> bool: ...
 
 
 class TreeChanges:
@@ -80,6 +81,7 @@ class TreeChanges:
         self._rules = rules
         self._wall_ns = wall_ns
         self._name_found = BoundedMap[int, bytes](MOST_NOT_EMPTY)  # by directory, the one that prevented its removal
+        self._caught_up_grant = 0  # programs see all that was written before this lease grant; that scans all caches
         self.revision = view.revision
         self._places = TrashPlaces(view, self, files, numbers, wall_ns)
         self.is_placeholder = self._places.is_placeholder
@@ -157,8 +159,11 @@ class TreeChanges:
 
     async def _lock_taken(self, key: DirectoryKey, parent_ino: int, name: bytes) -> None:
         """A name that was created exclusively may be a lock, whose holder has to see what the last one wrote."""
-        is_handover = self._leases.released.pop((key, name), None) not in (None, self._author.id_suffix)
-        await self._files.lock_taken(self._guarded_by(parent_ino, name), is_handover=is_handover)
+        author, grant = self._leases.released.pop((key, name), (self._author.id_suffix, 0))
+        is_handover = author != self._author.id_suffix and grant > self._caught_up_grant
+        last_grant = self._leases.grant_count
+        if await self._files.lock_taken(self._guarded_by(parent_ino, name), is_handover=is_handover) and is_handover:
+            self._caught_up_grant = last_grant
 
     def _guarded_by(self, parent_ino: int, name: bytes) -> int:
         """The ino of the file that a lock file is named after; 0 if there is none."""
@@ -192,7 +197,7 @@ class TreeChanges:
             self._rules.check_removal(store, removed, (parent_ino, name))
             self._keep_if_open(removed)
             if not store.limits.append_only and (guarded_ino := self._guarded_by(parent_ino, name)):
-                self._files.close_flushed(guarded_ino, also_open=True)  # mail programs unlock first, and close then
+                self._files.lock_released(guarded_ino)
             now = self._wall_ns()
             unlink = feed_pb2.Unlink(parent=parent.number, name=name, inode=removed.number, mtime_nanoseconds=now)
             operation = self._author.operation(now, unlink=unlink)
@@ -241,7 +246,9 @@ class TreeChanges:
             if existing is not None:
                 self._view.check_may_remove(parents[1], existing)
                 self._close_if_append_only(store, existing)
-            self._files.close_flushed(node.ino)
+            closed = self._write_back.large_closed_inos() if node.is_directory else ()
+            for ino in (node.ino, *(one for one in closed if self._view.is_below(one, node.ino))):
+                self._files.close_flushed(ino)
             self._rules.check_rename(store, old, new, node, existing, flags)
             now = self._wall_ns()
             rename = feed_pb2.Rename(

@@ -65,7 +65,8 @@ class OpenInode:
 class FileHandle:
     """One open(2) of a file, with its `flags`; O_DIRECT bypasses the page cache. `flushed`: the kernel has reported a
     close(2) since the last write. `counted`: it counts among the file's writers. `by_root`: opened by root, whose
-    writes keep the set-user-id and set-group-id bits. `thread`: the one that opened it."""
+    writes keep the set-user-id and set-group-id bits. `thread`: the one that opened it. `unlocked`: the file's dot lock
+    was removed while the handle counted."""
 
     opened: OpenInode
     flags: int
@@ -74,6 +75,7 @@ class FileHandle:
     counted: bool = False
     by_root: bool = True
     thread: int = 0
+    unlocked: bool = False
 
 
 class HandleTable[Handle](dict[int, Handle]):

@@ -116,12 +116,14 @@ class OpenFiles:
         if self.revalidate is not None:
             await asyncio.wait({self._invalidations.start(self.revalidate(names))}, timeout=REVALIDATE_SECONDS)
 
-    async def lock_taken(self, guarded_ino: int, *, is_handover: bool) -> None:
+    async def lock_taken(self, guarded_ino: int, *, is_handover: bool) -> bool:
         """Show a lock file's new holder the present state of the file that it is named after (0: none), and after a
-        handover that of all files. The wait is limited: a page may be on its way from a silent home."""
-        if is_handover or guarded_ino in self._open:
-            showing = self._invalidations.start(self._show_present(guarded_ino, is_handover=is_handover))
-            await asyncio.wait({showing}, timeout=REVALIDATE_SECONDS)
+        handover that of all files; whether that was done in time. A page may be on its way from a silent home."""
+        if not is_handover and guarded_ino not in self._open:
+            return True
+        showing = self._invalidations.start(self._show_present(guarded_ino, is_handover=is_handover))
+        await asyncio.wait({showing}, timeout=REVALIDATE_SECONDS)
+        return showing.done()
 
     async def _show_present(self, guarded_ino: int, *, is_handover: bool) -> None:
         """Open files switch at once: if their program locked them before its next read, that would pin the old content.
@@ -277,17 +279,31 @@ class OpenFiles:
         else:
             self._written.write_back.closed(handle.opened.ino)
 
-    def close_flushed(self, ino: int, *, also_open: bool = False) -> None:
-        """Before a rename or link: flushed handles stop counting as writers, so the content is queued first.
-        `also_open`: so do the others, until their next write; a deferred content stays deferred, as at a close."""
-        if also_open and self._written is not None and self._written.write_back.is_in_transaction(ino):
-            return  # it would be taken for a database whose program died, and other homes would roll it back
+    def close_flushed(self, ino: int) -> None:
+        """Before a rename or link: flushed handles stop counting as writers, so the content is queued first."""
         opened = self._open.get(ino)
         for handle in opened.handles if opened is not None else ():
-            if handle.flushed or also_open:
+            if handle.flushed:
                 self._count_writer(handle, writing=False)
-        if self._written is not None and not also_open:
+        if self._written is not None:
             self._written.write_back.end_deferral(ino)
+
+    def lock_released(self, ino: int) -> None:
+        """Before the removal of a file's dot lock: its handles stop counting as writers until their next write, as at
+        a close. A mail program unlocks once and closes then, so this stores nothing more. A handle that is unlocked
+        again and again, as a database's, goes on counting once that has wasted much."""
+        opened = self._open.get(ino)
+        if opened is None or self._written is None or self._written.write_back.is_in_transaction(ino):
+            return  # a transaction would be taken for one whose program died, and other homes would roll it back
+        has_wasted_much = self._written.write_back.has_wasted_much(ino)
+        for handle in opened.handles:
+            if handle.counted and (handle.flushed or not (handle.unlocked and has_wasted_much)):
+                handle.unlocked = True
+                self._count_writer(handle, writing=False)
+
+    def unlocked_inos(self) -> list[int]:
+        """The files that are open for writing, though `lock_released` may have stopped counting that."""
+        return [handle.opened.ino for handle in self.handles.values() if handle.unlocked]
 
     def invalidate_pages(self, ino: int) -> None:
         """Have the kernel drop a file's pages when it is opened next."""

@@ -37,6 +37,7 @@ from collective.wire import feed_pb2
 
 THREAD_BYTES = 256 * KIB  # writing less holds the event loop under 0.1 ms
 SPACE_POLL_SECONDS = 1.0
+STILL_FULL_SECONDS = 5.0  # after a wait for space has failed
 THREADS = 4
 MOST_RECORDS = 500_000  # however small a write is, it takes 420 bytes of memory, and twice that in recovery
 HELD_RECORDS = 512
@@ -68,6 +69,7 @@ class Journal:
         self._unfinished_blobs = 0  # large data that threads write, or whose record is still to come
         self._sync = SegmentSync(folder, self._in_thread, observer)
         self._freed = asyncio.Event()
+        self._still_full_until = 0.0  # by the clock of the event loop
         self.on_pressure: Callable[[], None] = lambda: None
         """Called when a writer waits for space."""
         self.write_errors = Counter[str]()
@@ -248,15 +250,20 @@ class Journal:
         """Whether `wait_for_space` returns at once."""
         return (self.space.fits(size_bytes) and self._live.owned_count < MOST_RECORDS) or self._has_space(size_bytes)
 
-    async def wait_for_space(self, size_bytes: int) -> None:
+    async def wait_for_space(self, size_bytes: int, *, is_mapped: bool = False) -> None:
         """Wait until `size_bytes` more of data fit into the size limit and MOST_RECORDS. With 0, wait until a change of
-        names fits, which may exceed both. Raises: Full after the deadline."""
+        names fits, which may exceed both.
+
+        Raises: Full after the deadline. If `is_mapped`, at once while waits keep failing: the kernel goes on with all
+        other pages of a mapping, and no signal ends its program meanwhile.
+        """
         if self.fits(size_bytes):
             return
         hint = "`collective status` says what holds its changes up, or which disk is full"
         self._observer.warning("journal.full", size_bytes=self.size_bytes, records=len(self._live), hint=hint)
         loop = asyncio.get_running_loop()
-        deadline = loop.time() + self._settings.deadline_seconds
+        is_hopeless = is_mapped and loop.time() < self._still_full_until
+        deadline = loop.time() + (0.0 if is_hopeless else self._settings.deadline_seconds)
         while not self._has_space(size_bytes):
             left = deadline - loop.time()
             if self._active.end >= self.space.segment_bytes:  # as when the limit shrank: only older segments are freed
@@ -268,6 +275,7 @@ class Journal:
             if not self._live:
                 raise Full("the disk of the mount's journal is full", "make room on the disk of the home")
             if left <= 0:
+                self._still_full_until = loop.time() + STILL_FULL_SECONDS
                 raise Full("the mount's journal is full", hint)
             self._freed.clear()
             self.on_pressure()

@@ -13,7 +13,7 @@ operation with the same id, other contents from their extents.
 
 import asyncio
 import math
-from collections.abc import Awaitable, Callable, Iterator, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
@@ -37,7 +37,7 @@ from collective.mount.writeback.ordering import Keys, keys_of
 from collective.mount.writeback.path_scope import PathScope
 from collective.mount.writeback.recovery import is_empty, keeps_name, requeue_journal
 from collective.mount.writeback.send_queue import BACKLOG_OPERATIONS, HOLD_SECONDS, QueuedChange, StoreQueue
-from collective.mount.writeback.send_timing import SendTiming
+from collective.mount.writeback.send_timing import STREAM_BYTES, SendTiming
 from collective.mount.writeback.unsent import UnsentChange
 from collective.mount.writeback.uploads import UploadPacer, Uploads
 from collective.wire import control_pb2, feed_pb2
@@ -231,7 +231,7 @@ class WriteBack:
         try:
             if not (file.unowned or is_mapped or self.dirty.need.fits(file.chunks.more_for(offset, len(data)))):
                 await self.wait_for_node_space(partial(file.chunks.more_for, offset, len(data)))
-            await self.journal.wait_for_space(len(data))  # first: the base may change during the wait
+            await self.journal.wait_for_space(len(data), is_mapped=is_mapped)  # first: the base may change meanwhile
             first = len(data) < THREAD_BYTES and file.is_blank
             if not first:
                 self._flusher.need_base(file)
@@ -307,6 +307,10 @@ class WriteBack:
         if journal is not None:
             self._flusher.ask(journal, last=True)  # other homes need it to repair the database
 
+    def has_wasted_much(self, ino: int) -> bool:
+        """As in `SendTiming`."""
+        return (file := self.dirty.get(ino)) is not None and self._timing.has_wasted_much(file, self._clock.monotonic())
+
     def is_in_transaction(self, ino: int) -> bool:
         """Whether a file is a database with an unsent rollback journal or log."""
         return self._journal_of(ino) is not None
@@ -357,6 +361,11 @@ class WriteBack:
     def is_unfinished(self, ino: int) -> bool:
         """Whether a stored file is a download that will be written again."""
         return self._timing.is_unfinished(ino, self._clock.monotonic())
+
+    def large_closed_inos(self) -> list[int]:
+        """The large files that were closed, and whose content is or may be deferred."""
+        files = map(self.dirty.get, self._deferred | self._closing)
+        return [file.ino for file in files if file is not None and file.size_bytes > STREAM_BYTES]
 
     @property
     def deferred_count(self) -> int:
@@ -588,9 +597,10 @@ class WriteBack:
 
         await queue.finished(tickets, check)
 
-    def check_no_writers(self, request: control_pb2.FlushMountsRequest) -> None:
-        """Raises: Refused if a program has a file at a command's paths open for writing."""
-        for ino in filter(PathScope(self._library, request).has_inode, self.dirty.writers):
+    def check_no_writers(self, request: control_pb2.FlushMountsRequest, unlocked_inos: Iterable[int]) -> None:
+        """`unlocked_inos`: as in `OpenFiles`. Raises: Refused if a program has a file at a command's paths open for
+        writing."""
+        for ino in filter(PathScope(self._library, request).has_inode, (*self.dirty.writers, *unlocked_inos)):
             _, name = self._library.tree.place_of(ino) or (0, b"a file")
             raise Refused(f"a program has {path_text(name)} open for writing")
 

@@ -110,6 +110,10 @@ class SendTiming:
         account = self._accounts.get(ino)
         return account is not None and now < account.ends_at and not account.is_complete
 
+    def has_wasted_much(self, file: DirtyFile, now: float) -> bool:
+        """Whether the rest of the file's burst should be left for its contents at a pause or close."""
+        return self._account(file, now).forgiven_at > now + BURST_SECONDS / 4
+
     def is_due_while_open(self, file: DirtyFile, now: float) -> bool:
         """As `is_due`, of a file whose writer will go on."""
         return now >= self._began.get(file.ino, -math.inf) + STEP_SECONDS and self.is_due(file, now)
