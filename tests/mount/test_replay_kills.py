@@ -367,7 +367,7 @@ async def test_a_write_that_waited_for_room_lies_on_what_the_file_has_by_then(
         mount.opened(number)
         gate = asyncio.Event()
         with monkeypatch.context() as patched:
-            patched.setattr(mount.journal, "wait_for_space", lambda size_bytes: gate.wait())
+            patched.setattr(mount.journal, "wait_for_space", lambda size_bytes, is_mapped=False: gate.wait())
             waits = asyncio.create_task(mount.write(number, 10, b"waited"))
             await asyncio.sleep(0)
         mount.opened(number)

@@ -2317,7 +2317,7 @@ async def test_a_write_to_a_removed_file_outlasts_the_lookup_that_finds_it_again
     put(home.coordinator.catalog, b"/media/log", b"two")
     await mount.settled()
     with patch.object(
-        mount.writing.journal, "wait_for_space", AsyncMock(side_effect=lambda _: names_in(mount, top(mount)))
+        mount.writing.journal, "wait_for_space", AsyncMock(side_effect=lambda _, **__: names_in(mount, top(mount)))
     ):
         await mount.files.write(held.handle, 0, b"scratch")
     mount.files.release(held.handle)
@@ -2438,7 +2438,7 @@ async def test_a_change_that_waits_for_the_journal_comes_after_another_mounts(ho
     first, second = await home.mount(), await home.mount()
     is_waiting, has_space = asyncio.Event(), asyncio.Event()
 
-    async def room(size_bytes: int) -> None:
+    async def room(size_bytes: int, is_mapped: bool = False) -> None:
         is_waiting.set()
         await has_space.wait()
 
