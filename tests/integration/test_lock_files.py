@@ -1,5 +1,6 @@
 """Programs at several mounts take turns under a lock file: each holder sees what the last one wrote."""
 
+import fcntl
 import mailbox
 import os
 import sqlite3
@@ -137,3 +138,37 @@ def test_a_dot_lock_beside_a_database_disturbs_no_transaction(turns: list[Path])
         wait_for(lambda: values(turns[3]) == [(2,)], "the owner's other mount to have it")
         lock_and_release("read")
         assert set(rows) == {(1,)}
+
+
+def test_a_deferred_mbox_reaches_the_next_holder_at_the_same_home(federation: Federation, turns: list[Path]) -> None:
+    """After 64 MiB of waste its content stays in the journal. The next holder would write over the last mail."""
+    ours, other = turns[0], turns[3]
+    (ours / "mbox").write_bytes(b"From a\nSubject: old\n\n" + (b"x" * 999 + b"\n") * 7000 + b"\n")
+    federation.homes["alice"].ok("get", "/media/mbox", ours.parent.with_name("back"))
+    with closing(mailbox.mbox(ours / "mbox")) as first, closing(mailbox.mbox(other / "mbox")) as second:
+        for turn, box in enumerate([first, second] * 14):
+            take(box.lock)
+            box.add(f"Subject: {turn}\n\nx\n")
+            box.flush()
+            box.unlock()
+    with closing(mailbox.mbox(ours / "mbox")) as box:
+        take(box.lock)
+        assert [mail["Subject"] for mail in box] == ["old", *map(str, range(28))]
+
+
+def test_each_of_two_released_locks_shows_what_was_written(turns: list[Path]) -> None:
+    """A reader has the file locked while the first one is taken, so it cannot switch then."""
+    ours, other = turns[0], turns[3]
+    with (ours / "open").open("rb", buffering=0) as file:
+        assert not file.read()
+        for name in ("one", "two"):
+            (other / name).mkdir()
+        (other / "open").write_bytes(b"new")
+        for name in ("one", "two"):
+            (other / name).rmdir()
+        fcntl.flock(file, fcntl.LOCK_SH)
+        take((ours / "one").mkdir)
+        fcntl.flock(file, fcntl.LOCK_UN)
+        take((ours / "two").mkdir)
+        fcntl.flock(file, fcntl.LOCK_SH)
+        assert file.read() == b"new"

@@ -1028,11 +1028,15 @@ async def test_making_room_waits_for_a_pinned_segment(place: Place) -> None:
 
 async def test_mapped_writes_do_not_each_wait_for_a_journal_that_stays_full(place: Place) -> None:
     journal = await place.open(settings=JournalSettings(2 * MIB, MIB, 0, 0.0, deadline_seconds=0.05))
-    await journal.append_write(INO, 0, b"x" * MIB, 1)
-    waited = []
-    for is_mapped in (True, True, True, False):
+
+    async def waits(*, is_mapped: bool) -> bool:
         journal.on_pressure = Mock()
         with pytest.raises(Full):
             await journal.wait_for_space(MIB + MIB // 2, is_mapped=is_mapped)
-        waited.append(journal.on_pressure.called)
-    assert waited == [True, False, False, True]
+        return journal.on_pressure.called
+
+    for _ in range(2):  # after it has drained, the first one waits again
+        seq = await journal.append_write(INO, 0, b"x" * MIB, 1)
+        assert [await waits(is_mapped=one) for one in (True, True, True, False)] == [True, False, False, True]
+        journal.settle([seq])
+        await journal.wait_for_space(MIB + MIB // 2)

@@ -8,6 +8,7 @@ from typing import Any, Protocol
 
 from collective.catalog import Catalog
 from collective.catalog.commit import outbox
+from collective.catalog.commit.adopted_queue import replacement_of
 from collective.catalog.models import DataStore, path_text
 from collective.catalog.state.conflict_records import ConflictReport, list_conflicts
 from collective.core.errors import Refused, names_removal
@@ -81,8 +82,9 @@ class ChangesReport:
         return rows
 
     def _rows(self, conflicts: Iterable[ConflictReport], since_ms: int) -> Iterator[dict[str, Any]]:
+        reader = self.catalog.reader
         for conflict in conflicts:
-            store = self.catalog.reader.find_store(conflict.store_id)
+            store = replacement_of(reader, conflict.store_id) or reader.find_store(conflict.store_id)
             is_fresh = conflict.at_milliseconds > since_ms
             if store and (store.owner == self.catalog.own_domain or (is_fresh and store.readable)):
                 yield self._row(conflict, store)

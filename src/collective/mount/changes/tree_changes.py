@@ -49,7 +49,7 @@ class FilesByIno(Contents, Protocol):
     def is_open(self, ino: int) -> bool: ...
     def close_flushed(self, ino: int) -> None: ...
     def lock_released(self, ino: int) -> None: ...
-    async def lock_taken(self, guarded_ino: int, *, is_handover: bool) -> bool: ...
+    async def lock_taken(self, guarded_ino: int, *, is_handover: bool, scans: bool) -> bool: ...
 
 
 class TreeChanges:
@@ -81,7 +81,7 @@ class TreeChanges:
         self._rules = rules
         self._wall_ns = wall_ns
         self._name_found = BoundedMap[int, bytes](MOST_NOT_EMPTY)  # by directory, the one that prevented its removal
-        self._caught_up_grant = 0  # programs see all that was written before this lease grant; that scans all caches
+        self._scanned_grant = 0  # the last lease grant before a complete scan of the kernel's caches
         self.revision = view.revision
         self._places = TrashPlaces(view, self, files, numbers, wall_ns)
         self.is_placeholder = self._places.is_placeholder
@@ -160,10 +160,15 @@ class TreeChanges:
     async def _lock_taken(self, key: DirectoryKey, parent_ino: int, name: bytes) -> None:
         """A name that was created exclusively may be a lock, whose holder has to see what the last one wrote."""
         author, grant = self._leases.released.pop((key, name), (self._author.id_suffix, 0))
-        is_handover = author != self._author.id_suffix and grant > self._caught_up_grant
-        last_grant = self._leases.grant_count
-        if await self._files.lock_taken(self._guarded_by(parent_ino, name), is_handover=is_handover) and is_handover:
-            self._caught_up_grant = last_grant
+        is_handover, guarded_ino = author != self._author.id_suffix, self._guarded_by(parent_ino, name)
+        if is_handover and guarded_ino:  # its content may be deferred at another mount of this home
+            with suppress(CollectiveError):
+                guarded = self._view.get(guarded_ino)
+                if guarded.store_id == key[0]:
+                    await self._commits.refresh(self._view.store(key[0]), (key[0], guarded.number))
+        scans, last_grant = is_handover and (guarded_ino != 0 or grant > self._scanned_grant), self._leases.grant_count
+        if await self._files.lock_taken(guarded_ino, is_handover=is_handover, scans=scans) and scans:
+            self._scanned_grant = last_grant
 
     def _guarded_by(self, parent_ino: int, name: bytes) -> int:
         """The ino of the file that a lock file is named after; 0 if there is none."""
@@ -246,7 +251,7 @@ class TreeChanges:
             if existing is not None:
                 self._view.check_may_remove(parents[1], existing)
                 self._close_if_append_only(store, existing)
-            closed = self._write_back.large_closed_inos() if node.is_directory else ()
+            closed = self._write_back.closed_reserved_inos() if node.is_directory else ()
             for ino in (node.ino, *(one for one in closed if self._view.is_below(one, node.ino))):
                 self._files.close_flushed(ino)
             self._rules.check_rename(store, old, new, node, existing, flags)

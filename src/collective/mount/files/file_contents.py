@@ -126,7 +126,7 @@ class FileContents:
         else:
             if self._dirty.get(node.ino) is None and not self._journal.fits(len(data)):
                 async with self._keeping_lease(node):  # once begun, it would hold up a recall and keep its old base
-                    await self._journal.wait_for_space(len(data))
+                    await self._journal.wait_for_space(len(data), is_mapped=is_mapped)
             file = self._begin(node)
             offset = file.size_bytes if is_append else offset
             await self.write_back.write(file, offset, data, self._wall_ns(), is_mapped=is_mapped)

@@ -116,19 +116,20 @@ class OpenFiles:
         if self.revalidate is not None:
             await asyncio.wait({self._invalidations.start(self.revalidate(names))}, timeout=REVALIDATE_SECONDS)
 
-    async def lock_taken(self, guarded_ino: int, *, is_handover: bool) -> bool:
+    async def lock_taken(self, guarded_ino: int, *, is_handover: bool, scans: bool) -> bool:
         """Show a lock file's new holder the present state of the file that it is named after (0: none), and after a
-        handover that of all files; whether that was done in time. A page may be on its way from a silent home."""
+        handover that of all files; whether that was done in time: a page may be on its way from a silent home.
+        `scans`: without it only open files are compared, not all that the kernel caches."""
         if not is_handover and guarded_ino not in self._open:
             return True
-        showing = self._invalidations.start(self._show_present(guarded_ino, is_handover=is_handover))
+        showing = self._invalidations.start(self._show_present(guarded_ino, is_handover=is_handover, scans=scans))
         await asyncio.wait({showing}, timeout=REVALIDATE_SECONDS)
         return showing.done()
 
-    async def _show_present(self, guarded_ino: int, *, is_handover: bool) -> None:
+    async def _show_present(self, guarded_ino: int, *, is_handover: bool, scans: bool) -> None:
         """Open files switch at once: if their program locked them before its next read, that would pin the old content.
         The guarded file does even if it is locked exclusively, since mail programs call fcntl(2) first."""
-        if is_handover and self.catch_up is not None:
+        if scans and self.catch_up is not None:
             await self.catch_up(self.stale())
         for opened in [one for one in self._open.values() if is_handover or one.ino == guarded_ino]:
             with suppress(CollectiveError):  # removed, or not readable: its content is the one it had
@@ -290,8 +291,8 @@ class OpenFiles:
 
     def lock_released(self, ino: int) -> None:
         """Before the removal of a file's dot lock: its handles stop counting as writers until their next write, as at
-        a close. A mail program unlocks once and closes then, so this stores nothing more. A handle that is unlocked
-        again and again, as a database's, goes on counting once that has wasted much."""
+        a close. A handle that is unlocked again and again, as a database's, goes on counting once its changes in place
+        have wasted much."""
         opened = self._open.get(ino)
         if opened is None or self._written is None or self._written.write_back.is_in_transaction(ino):
             return  # a transaction would be taken for one whose program died, and other homes would roll it back

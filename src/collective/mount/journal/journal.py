@@ -441,6 +441,7 @@ class Journal:
                 break
             self._sync.settled.append(self._segments.pop(number))
             self.space.retire(segment.end)
+            self._still_full_until = 0.0
             self._freed.set()
 
     def _new_segment(self, number: int, *first: Buffer) -> Segment:

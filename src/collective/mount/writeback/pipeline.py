@@ -37,7 +37,7 @@ from collective.mount.writeback.ordering import Keys, keys_of
 from collective.mount.writeback.path_scope import PathScope
 from collective.mount.writeback.recovery import is_empty, keeps_name, requeue_journal
 from collective.mount.writeback.send_queue import BACKLOG_OPERATIONS, HOLD_SECONDS, QueuedChange, StoreQueue
-from collective.mount.writeback.send_timing import STREAM_BYTES, SendTiming
+from collective.mount.writeback.send_timing import SendTiming
 from collective.mount.writeback.unsent import UnsentChange
 from collective.mount.writeback.uploads import UploadPacer, Uploads
 from collective.wire import control_pb2, feed_pb2
@@ -362,10 +362,12 @@ class WriteBack:
         """Whether a stored file is a download that will be written again."""
         return self._timing.is_unfinished(ino, self._clock.monotonic())
 
-    def large_closed_inos(self) -> list[int]:
-        """The large files that were closed, and whose content is or may be deferred."""
-        files = map(self.dirty.get, self._deferred | self._closing)
-        return [file.ino for file in files if file is not None and file.size_bytes > STREAM_BYTES]
+    def closed_reserved_inos(self) -> list[int]:
+        """The closed files that wait until their reserved space is filled."""
+        files, now = map(self.dirty.get, self._deferred | self._closing), self._clock.monotonic()
+        return [
+            one.ino for one in files if one is not None and self._timing.waits_until_filled(one, now, is_open=False)
+        ]
 
     @property
     def deferred_count(self) -> int:

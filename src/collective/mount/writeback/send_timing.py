@@ -82,7 +82,7 @@ class SendTiming:
 
     def is_due(self, file: DirtyFile, now: float, *, is_closed: bool = False) -> bool:
         """Whether the file's present content may be flushed now. `is_closed`: a program has just closed it."""
-        if self._waits_until_filled(file, now, is_open=bool(file.writers) and not is_closed):
+        if self.waits_until_filled(file, now, is_open=bool(file.writers) and not is_closed):
             return False
         account = self._account(file, now)
         is_download = _is_download(file, account, is_open=bool(file.writers) and not is_closed)
@@ -95,7 +95,7 @@ class SendTiming:
         forgiven_at = max(account.forgiven_at, self._downloads_forgiven_at if is_download else -math.inf)
         return now >= min(forgiven_at - BURST_SECONDS, file.unsent_since + LONGEST_SECONDS)
 
-    def _waits_until_filled(self, file: DirtyFile, now: float, *, is_open: bool) -> bool:
+    def waits_until_filled(self, file: DirtyFile, now: float, *, is_open: bool) -> bool:
         """Whether a content now would take the space that is reserved for the complete one."""
         if file.size_bytes <= STREAM_BYTES or file.is_renamed or now >= file.unsent_since + LONGEST_SECONDS:
             return False
@@ -111,8 +111,9 @@ class SendTiming:
         return account is not None and now < account.ends_at and not account.is_complete
 
     def has_wasted_much(self, file: DirtyFile, now: float) -> bool:
-        """Whether the rest of the file's burst should be left for its contents at a pause or close."""
-        return self._account(file, now).forgiven_at > now + BURST_SECONDS / 4
+        """Whether the rest of the file's burst should be left for its contents at a pause or close. Not so where
+        it is appended to, as a mailbox."""
+        return not file.only_grew and self._account(file, now).forgiven_at > now + BURST_SECONDS / 4
 
     def is_due_while_open(self, file: DirtyFile, now: float) -> bool:
         """As `is_due`, of a file whose writer will go on."""
@@ -133,7 +134,7 @@ class SendTiming:
 
     def is_wasteful_download(self, file: DirtyFile, now: float) -> bool:
         """Whether an open file is a download that should stay in the journal as long as that has space."""
-        if self._waits_until_filled(file, now, is_open=True):
+        if self.waits_until_filled(file, now, is_open=True):
             return True
         is_wasteful = file.chunks.changed_bytes > WORTH_IN_PLACE * file.extents.size_bytes
         may_wait = is_wasteful and file.in_place and len(file.records) < MOST_RECORDS and self._may_defer(file.store_id)
