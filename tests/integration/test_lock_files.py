@@ -12,6 +12,8 @@ from pathlib import Path
 import pytest
 from support.homes import Federation, wait_for
 
+from collective.transfer.writes.lease_table import RELEASED_PER_DIRECTORY
+
 pytestmark = [
     pytest.mark.skipif(not Path("/dev/fuse").exists() or os.geteuid() != 0, reason="mounting needs /dev/fuse and root"),
     pytest.mark.long,
@@ -140,7 +142,10 @@ def test_a_dot_lock_beside_a_database_disturbs_no_transaction(turns: list[Path])
         assert set(rows) == {(1,)}
 
 
-def test_a_deferred_mbox_reaches_the_next_holder_at_the_same_home(federation: Federation, turns: list[Path]) -> None:
+@pytest.mark.parametrize("is_release_forgotten", [False, True])
+def test_a_deferred_mbox_reaches_the_next_holder_at_the_same_home(
+    federation: Federation, turns: list[Path], is_release_forgotten: bool
+) -> None:
     """After 64 MiB of waste its content stays in the journal. The next holder would write over the last mail."""
     ours, other = turns[0], turns[3]
     (ours / "mbox").write_bytes(b"From a\nSubject: old\n\n" + (b"x" * 999 + b"\n") * 7000 + b"\n")
@@ -151,6 +156,11 @@ def test_a_deferred_mbox_reaches_the_next_holder_at_the_same_home(federation: Fe
             box.add(f"Subject: {turn}\n\nx\n")
             box.flush()
             box.unlock()
+            if is_release_forgotten:  # as after ten seconds
+                names = [(ours, other)[turn % 2] / f"{turn}-{number}" for number in range(RELEASED_PER_DIRECTORY)]
+                for name in names:
+                    name.touch()
+                federation.homes["alice"].ok("rm", *(f"/media/{name.name}" for name in names))
     with closing(mailbox.mbox(ours / "mbox")) as box:
         take(box.lock)
         assert [mail["Subject"] for mail in box] == ["old", *map(str, range(28))]

@@ -160,15 +160,19 @@ class TreeChanges:
     async def _lock_taken(self, key: DirectoryKey, parent_ino: int, name: bytes) -> None:
         """A name that was created exclusively may be a lock, whose holder has to see what the last one wrote."""
         author, grant = self._leases.released.pop((key, name), (self._author.id_suffix, 0))
-        is_handover, guarded_ino = author != self._author.id_suffix, self._guarded_by(parent_ino, name)
-        if is_handover and guarded_ino:  # its content may be deferred at another mount of this home
-            with suppress(CollectiveError):
-                guarded = self._view.get(guarded_ino)
-                if guarded.store_id == key[0]:
-                    await self._commits.refresh(self._view.store(key[0]), (key[0], guarded.number))
+        guarded_ino = self._guarded_by(parent_ino, name)
+        is_handover = await self._recall(guarded_ino, key[0]) or author != self._author.id_suffix
         scans, last_grant = is_handover and (guarded_ino != 0 or grant > self._scanned_grant), self._leases.grant_count
         if await self._files.lock_taken(guarded_ino, is_handover=is_handover, scans=scans) and scans:
             self._scanned_grant = last_grant
+
+    async def _recall(self, ino: int, store_id: bytes) -> bool:
+        """Have this home's other mounts send a file (0: none), which may be deferred there; whether that changed it."""
+        with suppress(CollectiveError):
+            if ino and (before := self._view.get(ino)).store_id == store_id:
+                await self._commits.refresh(self._view.store(store_id), (store_id, before.number))
+                return self._view.get(ino) != before
+        return False
 
     def _guarded_by(self, parent_ino: int, name: bytes) -> int:
         """The ino of the file that a lock file is named after; 0 if there is none."""
