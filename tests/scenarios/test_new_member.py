@@ -24,18 +24,23 @@ def test_a_friend_joins(federation: Federation, tmp_path: Path, minutes: float, 
         for number in range(max(2, int(10 * minutes))):
             (tmp_path / "film").write_bytes(os.urandom(FILE_BYTES))
             alice.ok("put", tmp_path / "film", f"{path}/{number}", "--quiet")
-    alice.ok("datastore", "create", "/photos", "--replicas", "2")  # which needs no third home
-    alice.ok("put", tmp_path / "film", "/photos/first", "--level", "two", "--quiet")
+    # These need no third home. A copy that its holder begins to read during its challenge counts ten minutes later.
+    for path in ("/films", "/photos"):
+        alice.ok("datastore", "create", path, "--replicas", "2")
+        alice.ok("put", tmp_path / "film", f"{path}/first", "--level", "two", "--quiet")
 
     began = time.monotonic()
-    invite = alice.ok("federation", "invite", "create", "--datastores", "/media:read", "--json").json["join"]
+    invite = alice.ok("federation", "invite", "create", "--datastores", "/media:read,/films:read", "--json").json[
+        "join"
+    ]
     dave = federation.home("dave", storage="15TB")
     dave.ok("federation", "join", "--invite", invite.rpartition(" ")[2], "--member", "dave", *dave.endpoint_option)
     dave.start()
-    wait_for(lambda: dave.run("get", "/media/0", tmp_path / "got").code == 0, "dave to read a film")
+    wait_for(lambda: dave.run("get", "/films/first", tmp_path / "got").code == 0, "dave to read a film")
     joined = time.monotonic() - began
     assert (tmp_path / "got").stat().st_size == FILE_BYTES
 
+    wait_for(lambda: "0" in dave.run("ls", "/media").out.split(), "dave to see the other films")
     assert dave.run("ls", "/private").code != 0
     assert "/private" not in dave.ok("ls", "/").out
     dave.run("put", tmp_path / "film", "/media/mine", "--timeout", "5")
