@@ -161,9 +161,13 @@ class TreeChanges:
         """A name that was created exclusively may be a lock, whose holder has to see what the last one wrote."""
         author, grant = self._leases.released.pop((key, name), (self._author.id_suffix, 0))
         guarded_ino = self._guarded_by(parent_ino, name)
-        is_handover = await self._recall(guarded_ino, key[0]) or author != self._author.id_suffix
-        scans, last_grant = is_handover and (guarded_ino != 0 or grant > self._scanned_grant), self._leases.grant_count
-        if await self._files.lock_taken(guarded_ino, is_handover=is_handover, scans=scans) and scans:
+        was_changed = await self._recall(guarded_ino, key[0])
+        is_handover = was_changed or author != self._author.id_suffix
+        # one scan serves all names of a grant, but not what a recall has brought since
+        scans = is_handover and (guarded_ino != 0 or grant > self._scanned_grant)
+        last_grant = self._leases.grant_count
+        is_done = await self._files.lock_taken(guarded_ino, is_handover=is_handover, scans=scans)
+        if scans and is_done:
             self._scanned_grant = last_grant
 
     async def _recall(self, ino: int, store_id: bytes) -> bool:
@@ -255,9 +259,7 @@ class TreeChanges:
             if existing is not None:
                 self._view.check_may_remove(parents[1], existing)
                 self._close_if_append_only(store, existing)
-            closed = self._write_back.closed_reserved_inos() if node.is_directory else ()
-            for ino in (node.ino, *(one for one in closed if self._view.is_below(one, node.ino))):
-                self._files.close_flushed(ino)
+            self._send_before_rename(node)
             self._rules.check_rename(store, old, new, node, existing, flags)
             now = self._wall_ns()
             rename = feed_pb2.Rename(
@@ -292,6 +294,13 @@ class TreeChanges:
             return None
         self._name_removed(replaced, done)
         return replaced
+
+    def _send_before_rename(self, node: Node) -> None:
+        """A rename marks a file as complete; that of a directory, the closed files below it that wait to be filled."""
+        self._files.close_flushed(node.ino)
+        for ino in self._write_back.closed_reserved_inos() if node.is_directory else ():
+            if self._view.is_below(ino, node.ino):
+                self._files.close_flushed(ino)
 
     async def refresh_names(self, directory_ino: int) -> None:
         """Make the view show what other mounts of this home changed in a directory, if they can be asked."""

@@ -286,7 +286,7 @@ class KernelCache:
         its query. The caller looks up the others, which are gone or unlisted (a user's trash), one by one."""
         begin = 0
         while len(names) - begin >= WORTH_A_PAGE:
-            just_before = names[begin][:-1] + bytes([names[begin][-1] - 1, 0xFF])
+            just_before = names[begin][:-1] + bytes([names[begin][-1] - 1, 0xFF])  # a listing begins after a name
             try:
                 page = self._names.list(parent_ino, just_before, PAGE)
             except CollectiveError:  # gone, or not readable any more: each is asked for itself
