@@ -10,9 +10,11 @@ from pathlib import Path
 from random import Random
 
 import pytest
+from support.file_calls import Side
 from support.homes import Federation, wait_for
 
 from collective.core.sizes import MIB
+from collective.mount.changes.operations import RENAME_EXCHANGE
 
 pytestmark = pytest.mark.long
 
@@ -137,7 +139,10 @@ def test_mapped_writes_that_do_not_fit_are_kept(federation: Federation, tmp_path
     assert (tmp_path / "back").read_bytes() == content
 
 
-def test_a_reserved_file_with_a_gap_is_sent_when_its_folder_is_renamed(federation: Federation, tmp_path: Path) -> None:
+@pytest.mark.parametrize("exchanged", [False, True])
+def test_a_reserved_file_with_a_gap_is_sent_when_its_folder_is_renamed(
+    federation: Federation, tmp_path: Path, exchanged: bool
+) -> None:
     alice = federation.found("alice", storage="60MB")
     alice.start()
     alice.ok("datastore", "create", "/media", "--replicas", "1")
@@ -150,5 +155,9 @@ def test_a_reserved_file_with_a_gap_is_sent_when_its_folder_is_renamed(federatio
         os.posix_fallocate(file.fileno(), 0, 40 * MIB)
         os.pwrite(file.fileno(), content[:MIB], 39 * MIB)
         file.write(content)
-    folder.rename(folder.with_name("done"))
+    if exchanged:
+        folder.with_name("done").mkdir()
+        Side(folder.parent).rename("done", "incomplete", RENAME_EXCHANGE)
+    else:
+        folder.rename(folder.with_name("done"))
     wait_for(lambda: seen.exists() and seen.read_bytes().startswith(content), "the content at the other mount")

@@ -260,6 +260,8 @@ class TreeChanges:
                 self._view.check_may_remove(parents[1], existing)
                 self._close_if_append_only(store, existing)
             self._send_before_rename(node)
+            if existing is not None and flags & RENAME_EXCHANGE:
+                self._send_before_rename(existing)
             self._rules.check_rename(store, old, new, node, existing, flags)
             now = self._wall_ns()
             rename = feed_pb2.Rename(
