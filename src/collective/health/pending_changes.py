@@ -18,7 +18,7 @@ from collective.health.finding import Finding
 
 CONFLICT_SECONDS = 86400.0  # a conflict is a finding for a day, and is listed for longer
 CONFLICTS_LISTED = 50
-CONFLICTS_CHECKED = 1000  # of the last day, for unresolved ones behind those that are listed; each takes a look-up
+CONFLICTS_CHECKED = 1000  # to find those that are listed; each may take a look-up
 WAITING_SECONDS = 60.0  # what waits for less is on its way
 
 
@@ -75,11 +75,10 @@ class ChangesReport:
         """What was kept under another name, newest first: in own DataStores, and of this home's changes of the last day
         in others. Older ones of the last day follow, so that resolved ones do not crowd out the others."""
         database, since_ms = self.catalog.reader.database, int((self.catalog.clock.wall() - CONFLICT_SECONDS) * 1000)
-        rows = [*self._rows(list_conflicts(database, CONFLICTS_LISTED), since_ms)]
-        if resolved := sum(row["resolved"] for row in rows):
-            older = list_conflicts(database, CONFLICTS_CHECKED, since_ms)[CONFLICTS_LISTED:]
-            rows += islice((row for row in self._rows(older, since_ms) if not row["resolved"]), resolved)
-        return rows
+        conflicts = iter(list_conflicts(database, CONFLICTS_CHECKED))
+        rows = [*islice(self._rows(conflicts, since_ms), CONFLICTS_LISTED)]
+        older = self._rows((conflict for conflict in conflicts if conflict.at_milliseconds > since_ms), since_ms)
+        return [*rows, *islice((row for row in older if not row["resolved"]), sum(row["resolved"] for row in rows))]
 
     def _rows(self, conflicts: Iterable[ConflictReport], since_ms: int) -> Iterator[dict[str, Any]]:
         reader = self.catalog.reader

@@ -25,10 +25,10 @@ class ConflictReport:
     reason: str
 
 
-def list_conflicts(database: Database, limit: int = 100, since_milliseconds: int = 0) -> list[ConflictReport]:
+def list_conflicts(database: Database, limit: int = 100) -> list[ConflictReport]:
     """The newest conflicts in own DataStores, and of own changes in others; newest first."""
-    query = f"SELECT {_COLUMNS} FROM conflicts WHERE at_ms >= ? ORDER BY number DESC LIMIT ?"
-    return [ConflictReport(*row) for row in database.rows(query, since_milliseconds, limit)]
+    query = f"SELECT {_COLUMNS} FROM conflicts ORDER BY number DESC LIMIT ?"
+    return [ConflictReport(*row) for row in database.rows(query, limit)]
 
 
 def record_conflict(database: Database, random: bytes, report: ConflictReport) -> None:
