@@ -106,13 +106,13 @@ def test_a_dot_lock_does_not_store_a_large_file_for_each_edit(federation: Federa
 
 
 def test_a_dot_lock_beside_a_database_disturbs_no_transaction(turns: list[Path]) -> None:
-    """Its removal does not send a half-written database, and its creation does not switch a reader's content."""
+    """It does not have a half-written database sent, and its creation does not switch a reader's content."""
     ours, theirs = turns[0], turns[-1]
 
-    def lock_and_release(marker: str) -> None:
-        (ours / "x.db.lock").mkdir()
-        (ours / "x.db.lock").rmdir()
-        (ours / marker).touch()
+    def lock_and_release(marker: str, top: Path = ours) -> None:
+        take((top / "x.db.lock").mkdir)
+        (top / "x.db.lock").rmdir()
+        (top / marker).touch()
         wait_for((theirs / marker).exists, "the friend to see what follows the release")
 
     def values(top: Path) -> list[tuple[int]]:
@@ -127,6 +127,7 @@ def test_a_dot_lock_beside_a_database_disturbs_no_transaction(turns: list[Path])
         database.execute("PRAGMA cache_size = 10")
         database.execute("UPDATE t SET v = 1")
         lock_and_release("written")
+        lock_and_release("locked at the other mount", turns[3])
         assert values(theirs) == [(0,)]
         assert (ours / "x.db-journal").exists()
         database.commit()
@@ -142,14 +143,14 @@ def test_a_dot_lock_beside_a_database_disturbs_no_transaction(turns: list[Path])
         assert set(rows) == {(1,)}
 
 
-@pytest.mark.parametrize("is_release_forgotten", [False, True])
+@pytest.mark.parametrize(("member", "is_release_forgotten"), [("alice", False), ("alice", True), ("bob", False)])
 def test_a_deferred_mbox_reaches_the_next_holder_at_the_same_home(
-    federation: Federation, turns: list[Path], is_release_forgotten: bool
+    federation: Federation, turns: list[Path], member: str, is_release_forgotten: bool
 ) -> None:
     """After 64 MiB of waste its content stays in the journal. The next holder would write over the last mail."""
-    ours, other = turns[0], turns[3]
+    ours, other = (turns[0], turns[3]) if member == "alice" else (turns[-1], turns[-3])
     (ours / "mbox").write_bytes(b"From a\nSubject: old\n\n" + (b"x" * 999 + b"\n") * 7000 + b"\n")
-    federation.homes["alice"].ok("get", "/media/mbox", ours.parent.with_name("back"))
+    federation.homes[member].ok("get", "/media/mbox", ours.parent.with_name("back"))
     with closing(mailbox.mbox(ours / "mbox")) as first, closing(mailbox.mbox(other / "mbox")) as second:
         for turn, box in enumerate([first, second] * 14):
             take(box.lock)
@@ -182,3 +183,18 @@ def test_each_of_two_released_locks_shows_what_was_written(turns: list[Path]) ->
         take((ours / "two").mkdir)
         fcntl.flock(file, fcntl.LOCK_SH)
         assert file.read() == b"new"
+
+
+def test_a_dot_lock_does_not_complete_an_append_only_file(federation: Federation, turns: list[Path]) -> None:
+    alice, ours, other = federation.homes["alice"], turns[0].with_name("logs"), turns[3].with_name("logs")
+    alice.ok("datastore", "create", "/logs", "--replicas", "1", "--append-only")
+    wait_for(ours.exists, "the DataStore")
+    with (ours / "log").open("wb", buffering=0) as file:
+        file.write(b"x" * 100_000)
+        wait_for((other / "log").exists, "the file at the other mount")
+        file.write(b"y")
+        (other / "log.lock").mkdir()
+        file.write(b"z")
+    alice.ok("get", "/logs/log", back := ours.parent.with_name("back"))
+    assert back.read_bytes()[-3:] == b"xyz"
+    assert not alice.ok("pending", "--json").json["pending"]

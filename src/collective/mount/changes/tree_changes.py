@@ -31,7 +31,7 @@ from collective.mount.changes.operations import (
 from collective.mount.changes.store_rules import StoreRules
 from collective.mount.changes.trash import is_trash
 from collective.mount.changes.trash_places import COPY_REFUSED, Contents, TrashPlaces
-from collective.mount.changes.view import TreeView
+from collective.mount.changes.view import DATABASE_JOURNALS, TreeView
 from collective.mount.coordinator_interface import Author
 from collective.mount.writeback.pipeline import WriteBack
 from collective.wire import feed_pb2
@@ -49,6 +49,7 @@ class FilesByIno(Contents, Protocol):
     def is_open(self, ino: int) -> bool: ...
     def close_flushed(self, ino: int) -> None: ...
     def lock_released(self, ino: int) -> None: ...
+    async def recall(self, ino: int) -> bool: ...
     async def lock_taken(self, guarded_ino: int, *, is_handover: bool, scans: bool) -> bool: ...
 
 
@@ -125,7 +126,7 @@ class TreeChanges:
         if stat.S_ISDIR(made.mode):
             self._leases.made((store.feed_id, number), key)
         if exclusive:
-            await self._lock_taken(key, parent_ino, name)
+            await self._lock_taken(store, parent, name)
         assert done is not None
         return await self._wait_for_inode(ino, done.id)
 
@@ -154,36 +155,40 @@ class TreeChanges:
 
         await self._commits.commit(store, lambda: (key,), plan, exclusive=True)
         self._leases.added(key, name)
-        await self._lock_taken(key, parent_ino, name)
+        await self._lock_taken(store, parent, name)
         return self._view.get(ino)
 
-    async def _lock_taken(self, key: DirectoryKey, parent_ino: int, name: bytes) -> None:
+    async def _lock_taken(self, store: DataStore, parent: Node, name: bytes) -> None:
         """A name that was created exclusively may be a lock, whose holder has to see what the last one wrote."""
-        author, grant = self._leases.released.pop((key, name), (self._author.id_suffix, 0))
-        guarded_ino = self._guarded_by(parent_ino, name)
-        was_changed = await self._recall(guarded_ino, key[0])
+        place = (store.feed_id, parent.number), name
+        author, grant = self._leases.released.pop(place, (self._author.id_suffix, 0))
+        guarded_ino = self._guarded_by(store, parent.ino, name)
+        was_changed = False
+        if guarded_ino and not self._has_journal(parent.ino, name.removesuffix(DOT_LOCK)):
+            was_changed = await self._files.recall(guarded_ino)
         is_handover = was_changed or author != self._author.id_suffix
-        # one scan serves all names of a grant, but not what a recall has brought since
-        scans = is_handover and (guarded_ino != 0 or grant > self._scanned_grant)
+        scans = was_changed or (is_handover and grant > self._scanned_grant)  # one scan serves all names of a grant
         last_grant = self._leases.grant_count
         is_done = await self._files.lock_taken(guarded_ino, is_handover=is_handover, scans=scans)
         if scans and is_done:
             self._scanned_grant = last_grant
 
-    async def _recall(self, ino: int, store_id: bytes) -> bool:
-        """Have this home's other mounts send a file (0: none), which may be deferred there; whether that changed it."""
-        with suppress(CollectiveError):
-            if ino and (before := self._view.get(ino)).store_id == store_id:
-                await self._commits.refresh(self._view.store(store_id), (store_id, before.number))
-                return self._view.get(ino) != before
-        return False
-
-    def _guarded_by(self, parent_ino: int, name: bytes) -> int:
-        """The ino of the file that a lock file is named after; 0 if there is none."""
-        if name.endswith(DOT_LOCK):
+    def _guarded_by(self, store: DataStore, parent_ino: int, name: bytes) -> int:
+        """The ino of the file that a lock file is named after; 0 if there is none, or if sending it would make it
+        complete for good."""
+        if name.endswith(DOT_LOCK) and not store.limits.append_only:
             with suppress(CollectiveError):
-                return self._view.lookup(parent_ino, name.removesuffix(DOT_LOCK)).ino
+                node = self._view.lookup(parent_ino, name.removesuffix(DOT_LOCK))
+                return node.ino if stat.S_ISREG(node.mode) else 0
         return 0
+
+    def _has_journal(self, parent_ino: int, name: bytes) -> bool:
+        """Whether a file may be a database in the middle of a transaction. Another mount's journal looks empty."""
+        for suffix in DATABASE_JOURNALS:
+            with suppress(CollectiveError):
+                self._view.lookup(parent_ino, name + suffix)
+                return True
+        return False
 
     async def remove(self, parent_ino: int, name: bytes, *, of_directory: bool) -> Node:
         """Unlink, rmdir. Returns the node as it was."""
@@ -209,7 +214,7 @@ class TreeChanges:
             self._close_if_append_only(store, removed)
             self._rules.check_removal(store, removed, (parent_ino, name))
             self._keep_if_open(removed)
-            if not store.limits.append_only and (guarded_ino := self._guarded_by(parent_ino, name)):
+            if guarded_ino := self._guarded_by(store, parent_ino, name):
                 self._files.lock_released(guarded_ino)
             now = self._wall_ns()
             unlink = feed_pb2.Unlink(parent=parent.number, name=name, inode=removed.number, mtime_nanoseconds=now)

@@ -116,10 +116,18 @@ class OpenFiles:
         if self.revalidate is not None:
             await asyncio.wait({self._invalidations.start(self.revalidate(names))}, timeout=REVALIDATE_SECONDS)
 
+    async def recall(self, ino: int) -> bool:
+        """Have this home's other mounts send a file, which may be deferred there; whether that changed it."""
+        if self._written is not None:
+            with suppress(CollectiveError):
+                await self._written.acquire_lease(before := self._view.get(ino))
+                return self._view.get(ino) != before
+        return False
+
     async def lock_taken(self, guarded_ino: int, *, is_handover: bool, scans: bool) -> bool:
         """Show a lock file's new holder the present state of the file that it is named after (0: none), and after a
         handover that of all files; whether that was done in time: a page may be on its way from a silent home.
-        `scans`: without it only open files are compared, not all that the kernel caches."""
+        `scans`: without it only that file and open ones are renewed, not all that the kernel caches."""
         if not is_handover and guarded_ino not in self._open:
             return True
         showing = self._invalidations.start(self._show_present(guarded_ino, is_handover=is_handover, scans=scans))
@@ -131,6 +139,8 @@ class OpenFiles:
         The guarded file does even if it is locked exclusively, since mail programs call fcntl(2) first."""
         if scans and self.catch_up is not None:
             await self.catch_up(self.stale())
+        elif guarded_ino and is_handover:
+            await self.invalidate(Invalidation(guarded_ino, attributes_only=True))
         for opened in [one for one in self._open.values() if is_handover or one.ino == guarded_ino]:
             with suppress(CollectiveError):  # removed, or not readable: its content is the one it had
                 size_bytes = self._view.get(opened.ino).size_bytes
