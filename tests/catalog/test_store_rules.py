@@ -116,19 +116,27 @@ def test_a_file_of_an_append_only_datastore_stays_until_its_time_is_over(federat
         remove(alice, b"/safe/later")
 
 
-@pytest.mark.parametrize("suffix", [b"-tmp-2094", b".tmp.7c1e", b".9f3a11c2.partial"])
-def test_a_rename_that_was_made_in_time_may_arrive_late(federation: TestFederation, suffix: bytes) -> None:
+@pytest.mark.parametrize(
+    ("name", "final"),
+    [
+        *((b"pack" + suffix, b"pack") for suffix in (b"-tmp-2094", b".tmp.7c1e", b".9f3a11c2.partial")),
+        (b"n" * 84 + b".9f3a11c2.partial", b"n" * 97 + b".mkv"),
+        ("映".encode() * 35 + b".9f3a11c2.partial", "映".encode() * 40 + b".mkv"),
+    ],
+    ids=["restic", "kopia", "rclone", "shortened", "shortened to a character"],
+)
+def test_a_rename_that_was_made_in_time_may_arrive_late(federation: TestFederation, name: bytes, final: bytes) -> None:
     """The names of restic, kopia and rclone. Claiming an early time allows no other rename."""
     alice = limited(federation.catalogs["alice"], append_only=True)
-    bob, name = Bob(federation, alice), b"pack" + suffix
+    bob = Bob(federation, alice)
     assert bob.make(name, 10) == bob.make(b"home.tar.part-aa", 10) == 0
     put(alice, b"/safe/hers.tmp", b"hers")
     made_ns = int(federation.clock.wall() * 1e9)
     federation.clock.advance(3600)
-    for old, new in ((name, b"junk"), (b"home.tar.part-aa", b"home.tar"), (b"hers.tmp", b"hers")):
+    for old, new in ((name, b"j" * len(final)), (b"home.tar.part-aa", b"home.tar"), (b"hers.tmp", b"hers")):
         assert bob.rename(old, new, made_ns) == errno.EPERM
-    assert bob.rename(name, b"pack", made_ns + 3600 * 10**9) == errno.EPERM
-    assert bob.rename(name, b"pack", made_ns) == 0
+    assert bob.rename(name, final, made_ns + 3600 * 10**9) == errno.EPERM
+    assert bob.rename(name, final, made_ns) == 0
 
 
 def test_what_programs_write_beside_takes_its_name(federation: TestFederation) -> None:

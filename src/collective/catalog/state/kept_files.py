@@ -23,6 +23,9 @@ _BORG = re.compile(
     rb"((-[a-z0-9_]+)?\.tmp|\.[A-Za-z0-9]{6}|\.[A-Za-z0-9]{8}\.partial)?"  # on the way: borg's, rsync's, rclone's
 )
 _TEMPORARY = re.compile(rb"-tmp-\d+|\.tmp(\.[0-9a-f]+)?|(\.[A-Za-z0-9]{8})?\.partial|\.part")  # restic, kopia, rclone
+_SHORTENED = re.compile(rb"(.{80,})\.[A-Za-z0-9]{8}\.partial", re.DOTALL)
+"""Of a name of over 100 bytes rclone's suffix replaces the end, and the rest of a character that it would cut.
+Source: checkPartial in rclone's fs/operations/copy.go."""
 _LOCK_FOLDERS = (b"locks", b"lock.exclusive")  # restic's, borg's
 
 
@@ -113,6 +116,8 @@ def has_housekeeping_name(place: tuple[int, bytes], place_of: Callable[[int], tu
 
 def is_temporary(name: bytes, final: bytes) -> bool:
     """Whether programs write under such a name what they rename to `final` when it is complete."""
+    if (shortened := _SHORTENED.fullmatch(name)) and 0 <= len(final) - len(name) < 4:  # a character has up to 4 bytes
+        return final.startswith(shortened[1])
     return name.startswith(final) and _TEMPORARY.fullmatch(name, len(final)) is not None
 
 
