@@ -141,5 +141,5 @@ def refusal(store: DataStore) -> str:
     time = format_count(days, "day") if days and not rest else format_count(store.limits.keep_seconds, "second")
     return (
         f"{path_text(store.path)} is append-only: no file can be changed or removed before {time} have"
-        " passed since it was written"
+        " passed since it was written; its owner's coordinator counts that time while it runs, once a day"
     )
