@@ -1,6 +1,8 @@
 """SQLite databases that a program fills at one home, while others read them all the time at another."""
 
 import sqlite3
+import subprocess
+import sys
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
 from pathlib import Path
@@ -21,6 +23,13 @@ NOT_NOW = (
 )
 TITLES = 200  # in each transaction: more than fits into memory here, so that SQLite writes a part before the commit
 PAUSE_SECONDS = 0.1  # within each, so that others look then
+KILLED_WRITER = """
+import os, sqlite3, sys
+database = sqlite3.connect(sys.argv[1])
+database.execute("PRAGMA cache_size = 5")
+database.execute("UPDATE films SET title = hex(randomblob(500))")
+os.kill(os.getpid(), 9)
+"""
 
 
 def fill(path: Path, journal: str, done: Event) -> int:
@@ -96,3 +105,10 @@ def test_readers_at_another_home_find_databases_as_of_a_commit(federation: Feder
         assert max(found) > 0 or journal == "wal", "others see what is committed, without a log"
         assert look(here / path) == count
         wait_for(lambda path=path: (there / path).read_bytes() == (here / path).read_bytes(), f"all of {path}")  # type: ignore[misc]
+    content = (here / "shared/delete.db").read_bytes()
+    subprocess.run([sys.executable, "-c", KILLED_WRITER, here / "shared/delete.db"], check=False)
+    assert (here / "shared/delete.db").read_bytes() != content, "it left half a transaction"
+    (here / "shared/later").touch()
+    wait_for((there / "shared/later").exists, "what follows the writer's end")
+    assert look(there / "shared/delete.db") == committed[0]
+    assert (there / "shared/delete.db").read_bytes() == content, "its journal came too, and bob's reader rolled it back"

@@ -1,5 +1,6 @@
 """Commands and options that the other tests of real homes do not use."""
 
+import errno
 import os
 import subprocess
 from datetime import UTC, datetime
@@ -389,6 +390,27 @@ def test_an_open_file_without_a_name_is_no_change_on_the_way(homes: tuple[Home, 
         file.write(b"never sent")
         (library / "media/film").read_bytes()  # so that the mount's report is known to be a later one
         wait_for(lambda: any(one["reads"] and not one["pending"] for one in alice.status()["mounts"]), "an all-clear")
+
+
+def test_a_friends_mount_refuses_at_once_what_append_only_forbids(homes: tuple[Home, Home], tmp_path: Path) -> None:
+    """A new file may lose one of two names, as when a program links it into place."""
+    check_mounting()
+    alice, bob = homes
+    alice.ok("datastore", "set", "/media", "--append-only")
+    alice.ok("datastore", "grant", "/media", "delete", BOB)
+    alice.ok("mkdir", "/media/later")
+    (library := tmp_path / "library").mkdir()
+    bob.ok("mount", library)
+    wait_for(lambda: is_shown(library / "media/later"), "the new rules at bob's")
+    film, second = library / "media/film", library / "media/second"
+    os.link(film, second)
+    film.unlink()
+    for change in (second.unlink, lambda: second.write_bytes(b"new")):
+        with pytest.raises(PermissionError) as refusal:
+            change()
+        assert refusal.value.errno == errno.EPERM
+    wait_for(lambda: alice.run("ls", "/media/film").code != 0, "the owner to accept the removal")
+    assert subprocess.check_output(alice.command("get", "/media/second", "-")) == FILM
 
 
 def test_a_friend_mounts_while_the_owner_is_away(homes: tuple[Home, Home], tmp_path: Path) -> None:
