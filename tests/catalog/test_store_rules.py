@@ -5,6 +5,7 @@ from collections import Counter
 from typing import Any
 
 import pytest
+from catalog.test_snapshots import point
 from support.catalogs import TestFederation, commit_path, operation_id, put, put_versions, steps
 
 from collective.catalog import Catalog, datastores
@@ -14,6 +15,7 @@ from collective.catalog.limits import DAY_SECONDS
 from collective.catalog.queries.space_used import FEW_ENTRIES, count_used, quota_left
 from collective.catalog.retention.release import ALL_OF_THEM, Rule, release_ended
 from collective.catalog.retention.running_time import note_running
+from collective.catalog.snapshots.truncate import drop_entries
 from collective.catalog.tree.operations import RENAME_EXCHANGE
 from collective.core.errors import Refused
 from collective.wire import control_pb2, feed_pb2, submit_pb2
@@ -137,6 +139,19 @@ def test_a_rename_that_was_made_in_time_may_arrive_late(federation: TestFederati
         assert bob.rename(old, new, made_ns) == errno.EPERM
     assert bob.rename(name, final, made_ns + 3600 * 10**9) == errno.EPERM
     assert bob.rename(name, final, made_ns) == 0
+
+
+def test_a_new_ctime_does_not_make_a_file_in_a_snapshot_young(federation: TestFederation) -> None:
+    """It could be given a housekeeping name then, and be removed."""
+    alice = limited(federation.catalogs["alice"], append_only=True)
+    bob = Bob(federation, alice)
+    put(alice, b"/safe/photo", b"hers")
+    assert bob.label(b"/safe/photo", b"one") == 0
+    federation.clock.advance(3600)
+    drop_entries(alice.writer, bob.store, point(alice, bob.store))
+    chmod = feed_pb2.SetAttributes(inode=bob.number(b"/safe/photo"), mode=0o600)
+    assert bob.hand_in(set_attributes=chmod, time_nanoseconds=int(federation.clock.wall() * 1e9)) == 0
+    assert bob.rename(b"photo", b"nonce") == bob.label(b"/safe/photo", b"two") == errno.EPERM
 
 
 def test_what_programs_write_beside_takes_its_name(federation: TestFederation) -> None:

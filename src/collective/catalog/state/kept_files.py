@@ -10,6 +10,7 @@ import re
 import stat
 from collections.abc import Callable
 
+from collective.catalog.entries.chain_rules import Feed
 from collective.catalog.models import DataStore, path_text
 from collective.catalog.queries.feed_times import place_in_snapshot, wall_ns
 from collective.catalog.queries.reader import Reader
@@ -38,8 +39,7 @@ class KeptFiles:
         self._now = now
         self._is_own = store.owner == reader.own_domain
         self._ages: dict[int, float] = {}  # by seq
-        self._places: dict[float, int] = {}  # by age: the last older change in the snapshot
-        self._ended: int | None = None
+        self._ended: int | None = None  # the last whose time is over: an own seq, or a change in another's snapshot
 
     def is_kept(self, number: int) -> bool:
         """Whether a file's content, as the entries have it, is complete and its time is not over."""
@@ -62,9 +62,11 @@ class KeptFiles:
         return earlier is not None and (row is None or row[3] > earlier[3])
 
     def is_young(self, number: int) -> bool:
-        """Whether the inode may still be renamed. An uncommitted one may."""
-        row = self._row(number)
-        return row is None or not self._is_older(row[3], YOUNG_SECONDS)
+        """Whether the inode may still be renamed. An uncommitted one may. One that only a snapshot dates may not:
+        that goes by its ctime, which any writer can renew."""
+        if (row := self._row(number)) is None or (feed := self._reader.feed(self._store.feed_id)) is None:
+            return True
+        return row[3] // CHANGES_PER_SEQ > feed.dropped_seq and not self._is_older(feed, row[3], YOUNG_SECONDS)
 
     def _row(self, number: int) -> tuple[int, int, int, int] | None:
         return self._reader.database.row(
@@ -76,23 +78,22 @@ class KeptFiles:
     def _has_ended(self, change: int) -> bool:
         """Whether a change's time is over: in an own DataStore by running time, elsewhere by its owner's clock."""
         keep_seconds = self._store.limits.keep_seconds
-        if not self._is_own:
-            return self._is_older(change, keep_seconds)
+        if self._is_own:
+            if self._ended is None:
+                self._ended = seq_of_age(self._reader, self._store.feed_id, keep_seconds)
+            return change // CHANGES_PER_SEQ <= self._ended
+        if (feed := self._reader.feed(self._store.feed_id)) is None:
+            return False
+        if change // CHANGES_PER_SEQ > feed.dropped_seq:
+            return self._is_older(feed, change, keep_seconds)
         if self._ended is None:
-            self._ended = seq_of_age(self._reader, self._store.feed_id, keep_seconds)
-        return change // CHANGES_PER_SEQ <= self._ended
+            self._ended = place_in_snapshot(self._reader, self._store, feed, int((self._now - keep_seconds) * 1e9))
+        return change <= self._ended
 
-    def _is_older(self, change: int, age_seconds: float) -> bool:
+    def _is_older(self, feed: Feed, change: int, age_seconds: float) -> bool:
         """At the owner also if it is dated as far in the future: the clock was wrong then, so its age is unknown."""
         seq = change // CHANGES_PER_SEQ
         if seq not in self._ages:
-            if (feed := self._reader.feed(self._store.feed_id)) is None:
-                return False
-            if seq <= feed.dropped_seq:
-                if age_seconds not in self._places:
-                    at_ns = int((self._now - age_seconds) * 1e9)
-                    self._places[age_seconds] = place_in_snapshot(self._reader, self._store, feed, at_ns)
-                return change <= self._places[age_seconds]
             is_signed = seq <= feed.head.seq
             self._ages[seq] = self._now - wall_ns(self._reader, feed, seq) / 1e9 if is_signed else 0.0
         return (abs(self._ages[seq]) if self._is_own else self._ages[seq]) >= age_seconds
