@@ -224,10 +224,8 @@ def is_damaged(content: feed_pb2.Content) -> bool:
     return has_checksum and content.inline_crc32 != zlib.crc32(content.inline)
 
 
-def content_in(store_id: bytes, content: feed_pb2.Content | None) -> Inline | VersionReference:
-    """Where a content of a DataStore is; None: an empty file."""
-    if content is None:
-        return NO_CONTENT
+def content_in(store_id: bytes, content: feed_pb2.Content) -> Inline | VersionReference:
+    """Where a content of a DataStore is."""
     if not content.version_id:
         return Inline(content.inline, content.inline_crc32 if is_damaged(content) else None)
     return VersionReference(
