@@ -13,12 +13,14 @@ from support.writing import World, WritingMember
 from collective.catalog import datastores
 from collective.catalog.requests.removed import list_removed
 from collective.catalog.requests.versions import list_versions
-from collective.catalog.retention import release
+from collective.catalog.retention import needed_chunks, release
 from collective.catalog.retention.needed_chunks import Garbage, may_be_garbage
 from collective.catalog.retention.running_time import DAY_SECONDS, note_running
 from collective.cli import trash
 from collective.core.errors import Conflict, Unreachable
+from collective.core.layout import ChunkReference
 from collective.transfer.api.trash import TrashService
+from collective.transfer.deletion import rounds
 from collective.transfer.deletion.rounds import Deletion
 from collective.transfer.nodes.chunk_lists import known_chunks
 from collective.wire import control_pb2, feed_pb2
@@ -156,3 +158,41 @@ async def test_what_is_removed_while_the_question_is_open_stays_in_the_trash(
     await asyncio.to_thread(CliRunner().invoke, trash.empty, words, catch_exceptions=False)
     assert [item.path for item in list_removed(owner.catalog.writer, b"/media", "")] == [b"/media/papers/thesis"]
     assert len(list_versions(owner.catalog.writer, b"/media/papers/thesis")) == (1 if "--versions" in words else 2)
+
+
+async def test_a_long_upload_that_begins_during_a_round_keeps_its_chunks(owner: Owner, monkeypatch) -> None:
+    list_chunks, writer = rounds.list_chunks, owner.catalog.writer
+
+    async def begin_upload(*arguments: Any) -> Any:
+        owner.deletion.long_uploads.append(int(owner.catalog.clock.wall() + 30 * DAY_SECONDS) * 1000)
+        owner.disk.chunks[bytes(32)] = 5000
+        return await list_chunks(*arguments)
+
+    with monkeypatch.context() as patch:
+        patch.setattr(rounds, "list_chunks", begin_upload)
+        await owner.deletion.sweep()
+    for _ in range(8):
+        note_running(writer, DAY_SECONDS)
+    await owner.deletion.sweep()
+    assert bytes(32) in owner.disk.chunks
+    owner.catalog.database.execute("UPDATE long_uploads SET expires_ms = 1")
+    await owner.deletion.sweep()
+    assert bytes(32) not in owner.disk.chunks
+
+
+async def test_rounds_get_past_released_versions_whose_content_is_still_used(owner: Owner, monkeypatch) -> None:
+    """These keep their pages, and so are read again in each pass."""
+    monkeypatch.setattr(needed_chunks, "RELEASED_PER_ROUND", 4)
+    monkeypatch.setattr(needed_chunks, "VERSIONS_AT_ONCE", 2)
+    catalog, here = owner.catalog, [owner.member.domain]
+    live, *twins = put_versions(catalog, owner.store, 13, here, chunks=[ChunkReference(bytes(32), 5000)])
+    owner.disk.chunks.update(known_chunks(catalog.reader, (owner.store, live)))
+    needed, others = dict(owner.disk.chunks), put_versions(catalog, owner.store, 12, here)
+    for version in others:
+        owner.disk.chunks.update(known_chunks(catalog.reader, (owner.store, version)))
+    releases = [feed_pb2.Release(version_id=version) for version in twins + others]
+    catalog.writer.append_store(owner.store, feed_pb2.StorePublic(releases=releases))
+    owner.deletion.request_space()
+    for _ in range(6):
+        await owner.deletion.sweep()
+    assert owner.disk.chunks == needed

@@ -35,7 +35,8 @@ from collective.wire import feed_pb2, submit_pb2
 
 VERSIONS_AT_ONCE = 512  # some 10 ms between two rests
 CHUNKS_AT_ONCE = 2048  # likewise
-RELEASED_PER_ROUND = 100_000  # whose lists are in memory; the others come when these are done
+RELEASED_PER_ROUND = 100_000  # whose lists are in memory; the next round goes on with the others
+FIRST: Version = (b"", b"")  # before all versions
 # whether this home (?1) gave up a version v
 _GIVEN_UP = (
     "EXISTS (SELECT 1 FROM stated_copies s"
@@ -72,6 +73,7 @@ class Garbage:
     `own_held_back_bytes`: the part of that which own versions list.
     `lost_lists`: versions in own DataStores that lack a page and are stated as lost; set even if the search raises.
     `last_readable`: chunks of copies that were given up, while none of the holders can be relied on.
+    `released_after`: the search reads the released versions after this one, and sets it for the next search.
     """
 
     listed: set[bytes] = field(default_factory=set)
@@ -85,6 +87,7 @@ class Garbage:
     lacking_lists: set[str] = field(default_factory=set)
     last_readable: set[bytes] = field(default_factory=set)
     awaited: set[str] = field(default_factory=set)
+    released_after: Version = FIRST
 
 
 def newest_contents(writer: FeedWriter) -> object:
@@ -107,7 +110,8 @@ def find_unneeded(
     Raises: NotFound (a page of what this home holds of an own DataStore is missing), Corrupt (it is no list).
     """
     found.newest = newest_contents(writer)
-    released = yield from _find_released(writer)
+    released = yield from _find_released(writer, found.released_after)
+    found.released_after = released[-1][0] if len(released) >= RELEASED_PER_ROUND else FIRST
     pages = {name for _, layout in released for name in (*layout.pages, *layout.key_pages)}
     search = _Search(writer, chunks, pages, set(bases))
     search.rolled_back()
@@ -137,10 +141,10 @@ def may_be_garbage(writer: FeedWriter, found: Garbage, bases: Set[bytes]) -> boo
     return is_released or (bool(bases) and any(version_id in bases for _, version_id in found.surplus))
 
 
-def _find_released(writer: FeedWriter) -> Generator[None, None, list[tuple[Version, feed_pb2.Layout]]]:
+def _find_released(writer: FeedWriter, after: Version) -> Generator[None, None, list[tuple[Version, feed_pb2.Layout]]]:
     """Released versions whose lists are still here: something of them may be on a node."""
     found = []
-    for rows in _version_batches(writer, "released"):
+    for rows in _version_batches(writer, "released", after):
         for store_id, version_id, raw, *_ in rows:
             layout = writer.database.decode(feed_pb2.Layout, raw)
             if any(writer.reader.page(name) is not None for name in layout.pages[:1]):
@@ -151,7 +155,7 @@ def _find_released(writer: FeedWriter) -> Generator[None, None, list[tuple[Versi
     return found
 
 
-def _version_batches(writer: FeedWriter, condition: str) -> Iterator[list[tuple[Any, ...]]]:
+def _version_batches(writer: FeedWriter, condition: str, after: Version = FIRST) -> Iterator[list[tuple[Any, ...]]]:
     """Versions in order: (store, version, layout, and whether this home states it, is assigned it, holds it, gave it
     up, wrote it)."""
     query = (
@@ -160,7 +164,7 @@ def _version_batches(writer: FeedWriter, condition: str) -> Iterator[list[tuple[
         f" FROM versions v WHERE (v.feed_id, v.version_id) > (?2, ?3) AND {condition}"
         " ORDER BY v.feed_id, v.version_id"
     )
-    return writer.database.batches(query, writer.own_domain, after=(b"", b""), size=VERSIONS_AT_ONCE)
+    return writer.database.batches(query, writer.own_domain, after=after, size=VERSIONS_AT_ONCE)
 
 
 def _list_is_lost() -> NotFound:

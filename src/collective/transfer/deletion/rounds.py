@@ -23,7 +23,7 @@ from collective.catalog.queries.copy_totals import copy_totals
 from collective.catalog.retention import release
 from collective.catalog.retention import unneeded_chunks as unneeded
 from collective.catalog.retention.conditions import chains, deletion_waits_for, is_round_due, note_round
-from collective.catalog.retention.needed_chunks import Garbage, find_unneeded, may_be_garbage
+from collective.catalog.retention.needed_chunks import FIRST, Garbage, find_unneeded, may_be_garbage
 from collective.catalog.retention.popular import forget_longest_unread, missing_space_bytes
 from collective.catalog.retention.release import GivenUp, Rule
 from collective.catalog.retention.running_time import note_running
@@ -76,6 +76,7 @@ class Deletion:
     _last_at: float = -math.inf
     _pause: Backoff = field(default_factory=lambda: Backoff(2 * LOOK_SECONDS, RETRY_SECONDS))  # after a round stopped
     _full_until: float = -math.inf
+    _released_after: Version = FIRST  # as in `Garbage`
     _placed: int = 0  # versions on this home at the last look
     _awaited: Set[str] = frozenset()  # absent members for which the last round kept surplus copies
     _has_kept_surplus: bool = False  # the last round, for any member
@@ -239,7 +240,6 @@ class Deletion:
             if reasons := self.waits_for():
                 self._waited_for = "; ".join(reasons)
                 raise Conflict(self._waited_for, "it goes on by itself")
-            await self._note_long_uploads()
             await in_slices(self.catalog.write, release_replaced(self.catalog.writer))
             await in_slices(self.catalog.write, release_purged(self.catalog.writer, self.in_step()))
             lacking_bytes = missing_space_bytes(*space_on_nodes(self.nodes.all())) if self.is_full() else 0
@@ -247,7 +247,9 @@ class Deletion:
             counted = counted_here(self.catalog.writer)
             before, bases = chains(self.catalog.writer), self.bases() or set()
             chunks = await list_chunks(self.nodes, self.nodes.all(), self.rest_seconds)
-            found, unconfirmed = Garbage(), await self.unconfirmed() if self.unconfirmed else frozenset[str]()
+            await self._note_long_uploads()  # also those that began while the chunks were listed
+            found = Garbage(released_after=self._released_after)
+            unconfirmed = await self.unconfirmed() if self.unconfirmed else frozenset[str]()
             adopted = needed_by_adopters(self.catalog.writer, self.in_step())
             steps = find_unneeded(self.catalog.writer, chunks, bases, found, self.in_step() - unconfirmed, adopted)
             try:
@@ -275,6 +277,7 @@ class Deletion:
             await in_slices(self.catalog.write, unneeded.note_found(self.catalog.writer, chunks, found))
             freed = await self._delete_due(before, bases, found)
             await in_slices(self.catalog.write, unneeded.note_done(self.catalog.writer, found, self.guard.is_kept))
+            self._released_after = found.released_after
         self.stopped_by = ""
         left = await asyncio.to_thread(unneeded.leaving, self.catalog.writer)
         if left.size_bytes or left.postponed_bytes:
