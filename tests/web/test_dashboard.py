@@ -221,6 +221,12 @@ def test_a_read_only_disk_is_not_shown_as_well() -> None:
     assert (row.tone, row.state) == ("bad", "read-only")
 
 
+def test_no_copies_are_claimed_for_files_that_have_no_chunks() -> None:
+    stores = [store("/backups", files=2, replicas=3, files_by_copies={}, copies_by_member={}, survives="")]
+    (row,) = make_view(report(datastores=stores), access(), {}, NOW).stores
+    assert (row.tone, row.state) == ("quiet", "very small files only")
+
+
 def test_transfers_say_how_long() -> None:
     """From what arrived since somebody looks; nothing is made up before."""
     speeds = Speeds()

@@ -209,6 +209,9 @@ def _store(row: Mapping[str, Any], own: str, now: float) -> Row:
         tone, state = "warn", f"{count(below, 'file')} below {count(wanted, 'copy', 'copies')}"
     elif row["below_target_now"]:
         tone, state = "warn", f"{count(row['below_target_now'], 'file')} with a copy out of reach"
+    elif row["files"] and not row["files_by_copies"]:
+        tone, state = "quiet", "very small files only"
+        facts.append("kept with their names, at each home that has received those")
     else:
         tone, state = "good", f"{count(wanted, 'copy', 'copies')} of everything" if row["files"] else "empty"
     if holders := sorted(row["copies_by_member"].items(), key=lambda held: -held[1]):
