@@ -10,7 +10,7 @@ from collective.catalog.datastores import WAS_AT
 from collective.catalog.queries.former_folders import MADE_FROM
 from collective.cli.arguments import current_folder, current_home, plain_path, shown_name
 from collective.cli.calls import call, commit, list_datastores, locate, own_domain, own_path, place_of, stream
-from collective.cli.datastore_limits import limit_lines, limit_options, settings_request
+from collective.cli.datastore_limits import limit_lines, limit_options, parse_period, settings_request
 from collective.cli.datastore_rights import access_lines, grant, grant_dict, grant_line, revoke, why
 from collective.cli.legacy_addresses import full_address
 from collective.cli.mount_flush import flush_mounts
@@ -18,7 +18,7 @@ from collective.cli.printing import confirmed, fields_of, json_option, note, pri
 from collective.cli.times import shown_duration
 from collective.core.errors import MOVED, Conflict, NotFound, Refused, Unreachable, moved_error
 from collective.core.printable import exact_text
-from collective.core.sizes import format_count, format_size, parse_duration
+from collective.core.sizes import format_count, format_size
 from collective.daemon.home import Home
 from collective.daemon.home_folder import HomeFolder
 from collective.health.store_safety import BACKUP_WITHIN
@@ -147,10 +147,11 @@ def set_(
         notes[key.strip()] = value
     if max_replicas is not None:
         notes["max_replicas"] = str(max_replicas)
-    if backup_within is not None:
-        if backup_within != "none":
-            parse_duration(backup_within)
-        notes[BACKUP_WITHIN] = "" if backup_within == "none" else backup_within
+    if backup_within is not None and backup_within.lower() == "none":
+        notes[BACKUP_WITHIN] = ""
+    elif backup_within is not None:
+        parse_period("--backup-within", backup_within)
+        notes[BACKUP_WITHIN] = backup_within
     home = current_home()
     plain = own_path(home, path, "change its settings")
     found = _datastore_at(home, plain)  # fails where there is none, which the request below would create
@@ -211,14 +212,16 @@ def delete(path: str, recursive: bool, dry_run: bool, undo: bool) -> None:
     listed = control_pb2.ListFilesReply()
     stream(home, control_pb2.ListFilesRequest(path=plain, owner=owner), control_pb2.ListFilesReply, listed.MergeFrom)
     inside = [file for file in listed.files if file.store_id == info.feed_id]
+    if info.limits.append_only and info.file_count:
+        raise Refused(
+            f"{shown} is append-only, and holds {_contents(info)}",
+            f"remove them when they have expired, or first: collective datastore set {quote(shown)} --no-append-only",
+        )
     if inside and not recursive:
         raise Conflict(
             f"{shown} holds {_contents(info)}",
             f"delete them too: collective datastore delete {quote(shown)} --recursive",
         )
-    if info.limits.append_only and info.file_count:
-        hint = f"see: collective datastore show {quote(shown)}"
-        raise Refused(f"{shown} is append-only: it can be deleted when its files can", hint)
     paths = [one.path for one in list_datastores(home)]
     folders = tuple(file.path + b"/" for file in inside if stat.S_ISDIR(file.mode))
     if inner := next((one for one in paths if one.startswith(folders)), None):

@@ -43,8 +43,8 @@ quiet_option = click.option("--quiet", is_flag=True, help="No progress bar.")
 
 
 @contextmanager
-def _progress_bar(label: str, quiet: bool) -> Iterator[Advance]:
-    """A bar on stderr when that is a terminal; else nothing."""
+def _progress_bar(path: str, quiet: bool) -> Iterator[Advance]:
+    """A bar with the path's last name on stderr, when that is a terminal; else nothing."""
     if quiet or wants_json() or not sys.stderr.isatty():
         yield lambda done, total: None
         return
@@ -55,8 +55,8 @@ def _progress_bar(label: str, quiet: bool) -> Iterator[Advance]:
         bar.TransferSpeedColumn(),
         bar.TimeRemainingColumn(),
     )
-    with bar.Progress(*columns, console=Console(stderr=True)) as progress:
-        task = progress.add_task(printable(label), total=None)
+    with bar.Progress(*columns, console=Console(stderr=True), transient=True) as progress:
+        task = progress.add_task(printable(path.rstrip("/").rpartition("/")[2]), total=None)
         yield lambda done, total: progress.update(task, completed=done, total=total)
 
 
@@ -317,7 +317,8 @@ def get(address: str, destination: str, at: float | None, exact: bool, quiet: bo
         note(f"this home may still lack changes of {member}: files may be old or missing")
     if unsent_reason := flush_mounts(home, path, owner) if at is None else "":
         note(f"a mount cannot send its changes of {address}: {unsent_reason}")
-    with _progress_bar(address.rsplit("/", 1)[-1], quiet) as advance:
+    may_reach_terminal = to_stdout and not stat.S_ISREG(os.fstat(1).st_mode)  # the bar would overwrite its last line
+    with _progress_bar(address, quiet or may_reach_terminal) as advance:
         target = None if to_stdout else Path(destination)
         at_ns = None if at is None else int(at * 1e9)
         get_to = partial(get_path, into=destination.endswith("/"), exact=exact, on_long_wait=_note_lost)
@@ -387,7 +388,7 @@ def warm(path: str, quiet: bool) -> None:
     """
     home = current_home()
     wanted, owner = path_and_owner(path, home.known_domains())
-    with _progress_bar(path.rsplit("/", 1)[-1], quiet) as advance:
+    with _progress_bar(path, quiet) as advance:
         result = run(warm_path(home, wanted, owner, advance, SystemClock(), _note_lost))
     if wants_json():
         counts = fields_of(result, "files", "size_bytes", "fetched_bytes", "own_files")

@@ -12,7 +12,7 @@ from collective.cli.arguments import LET_SOMEBODY_IN, NOBODY_REACHED
 from collective.cli.invites import grant_words
 from collective.cli.printing import ask, confirmed, note, say
 from collective.core.address import member_identity, named_member, validate_label
-from collective.core.errors import Corrupt, Misconfigured, NotFound, Refused, Unreachable
+from collective.core.errors import CollectiveError, Corrupt, Misconfigured, NotFound, Refused, Unreachable
 from collective.daemon.founding import Reachability
 from collective.daemon.home import Home
 from collective.daemon.joining import (
@@ -128,12 +128,20 @@ def _search(purpose: str, *, asks: bool) -> list[str]:
     if found := [place for home in run(find_homes()) for place in home.data]:
         return found
     if asks:
-        return [str(ask("Address of the home that invites (HOST or HOST:PORT)"))]
+        return [str(ask("Address of the home that invites (HOST or HOST:PORT)", _checked_place))]
     raise Unreachable(
         "no home was found on this network",
         "give the address of the home that made the code: CODE@HOST"
         + ("" if purpose == "recovery" else ", or --via HOST"),
     )
+
+
+def _checked_place(text: str) -> str:
+    try:
+        parse_host_port(text, DEFAULT_PORT)
+    except CollectiveError as error:
+        raise click.BadParameter(error.message) from error
+    return text
 
 
 def _is_near(place: str) -> bool:

@@ -251,4 +251,4 @@ def _ask_words(public_key: bytes) -> tuple[str, ...]:
                 return words
             note(f"these are words of another list; {OTHER_LIST_HINT}")
         except Refused as error:
-            note(str(error))
+            note(*filter(None, (error.message, error.hint)))
