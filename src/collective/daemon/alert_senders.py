@@ -98,7 +98,10 @@ def _send_email(config: EmailConfig, alert: Alert) -> str:
             hint = 'if that port has TLS from the first byte, set "security": "tls"'
         raise Refused(f"{config.server} did not take the mail: {_words(error)}", hint) from error
     except OSError as error:
-        raise unreachable(config.server, error) from error
+        failure = unreachable(config.server, error)
+        if begins_with_tls and getattr(error, "reason", "") == "WRONG_VERSION_NUMBER":
+            failure.hint += ', or remove "security" for STARTTLS'
+        raise failure from error
     return f"{config.server} refused {_reasons(refused)}" if refused else ""
 
 

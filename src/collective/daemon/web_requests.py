@@ -129,7 +129,7 @@ def unreachable(where: str, error: OSError) -> CollectiveError:
         hint = "use the name that its certificate has, and add a CA of your own with update-ca-certificates"
     elif isinstance(cause, ssl.SSLError) and cause.reason == "WRONG_VERSION_NUMBER":
         reason = "it does not begin with TLS at this port"
-        hint = 'use its port for TLS; for mail by STARTTLS, as on port 587, remove "security"'
+        hint = "use its port for TLS"
     else:
         reason = getattr(cause, "strerror", None) or str(cause)
     return Unreachable(f"{where} cannot be reached: {reason}", hint)
