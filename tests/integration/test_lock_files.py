@@ -167,6 +167,25 @@ def test_a_deferred_mbox_reaches_the_next_holder_at_the_same_home(
         assert [mail["Subject"] for mail in box] == ["old", *map(str, range(28))]
 
 
+@pytest.mark.parametrize("journal", ["truncate", "persist"])
+def test_a_database_under_dot_locks_loses_no_commit_at_two_mounts(turns: list[Path], journal: str) -> None:
+    """In these modes the journal stays between transactions. The later commits are deferred."""
+    with ExitStack() as stack:
+        uris = (f"file:{top}/x.db?vfs=unix-dotfile" for top in (turns[0], turns[3]))
+        first = stack.enter_context(closing(sqlite3.connect(next(uris), uri=True, timeout=20)))
+        with first:
+            first.execute("CREATE TABLE turns (number)")
+            first.execute("CREATE TABLE padding AS SELECT randomblob(7000000)")
+        wait_for((turns[3] / "x.db").exists, "the database at the other mount")
+        second = stack.enter_context(closing(sqlite3.connect(next(uris), uri=True, timeout=20)))
+        for turn, database in enumerate([first, second] * 12):
+            database.execute(f"PRAGMA journal_mode = {journal}")
+            with database:
+                database.execute("INSERT INTO turns VALUES (?)", (turn,))
+        assert [number for (number,) in first.execute("SELECT number FROM turns")] == [*range(24)]
+    assert not list(turns[0].glob("x*conflict*.db"))
+
+
 def test_each_of_two_released_locks_shows_what_was_written(turns: list[Path]) -> None:
     """A reader has the file locked while the first one is taken, so it cannot switch then."""
     ours, other = turns[0], turns[3]

@@ -31,7 +31,7 @@ from collective.mount.changes.operations import (
 from collective.mount.changes.store_rules import StoreRules
 from collective.mount.changes.trash import is_trash
 from collective.mount.changes.trash_places import COPY_REFUSED, Contents, TrashPlaces
-from collective.mount.changes.view import DATABASE_JOURNALS, TreeView
+from collective.mount.changes.view import TreeView
 from collective.mount.coordinator_interface import Author
 from collective.mount.writeback.pipeline import WriteBack
 from collective.wire import feed_pb2
@@ -163,9 +163,7 @@ class TreeChanges:
         place = (store.feed_id, parent.number), name
         author, grant = self._leases.released.pop(place, (self._author.id_suffix, 0))
         guarded_ino = self._guarded_by(store, parent.ino, name)
-        was_changed = False
-        if guarded_ino and not self._has_journal(parent.ino, name.removesuffix(DOT_LOCK)):
-            was_changed = await self._files.recall(guarded_ino)
+        was_changed = guarded_ino != 0 and await self._files.recall(guarded_ino)
         is_handover = was_changed or author != self._author.id_suffix
         scans = was_changed or (is_handover and grant > self._scanned_grant)  # one scan serves all names of a grant
         last_grant = self._leases.grant_count
@@ -181,14 +179,6 @@ class TreeChanges:
                 node = self._view.lookup(parent_ino, name.removesuffix(DOT_LOCK))
                 return node.ino if stat.S_ISREG(node.mode) else 0
         return 0
-
-    def _has_journal(self, parent_ino: int, name: bytes) -> bool:
-        """Whether a file may be a database in the middle of a transaction. Another mount's journal looks empty."""
-        for suffix in DATABASE_JOURNALS:
-            with suppress(CollectiveError):
-                self._view.lookup(parent_ino, name + suffix)
-                return True
-        return False
 
     async def remove(self, parent_ino: int, name: bytes, *, of_directory: bool) -> Node:
         """Unlink, rmdir. Returns the node as it was."""

@@ -125,6 +125,7 @@ class DirtyFile:
     unowned: bool = False  # its last name is gone: nothing is sent any more
     is_shared_memory: bool = False  # of a database: unowned although it has a name
     for_recovery: bool = False  # a database's rollback journal or log: not sent while it is open here
+    is_hot: bool = True  # such a journal does not begin with zeros, as SQLite's PERSIST mode leaves it after a commit
     writers_by_ino: Mapping[int, int] = field(default_factory=dict)  # the table's counts; empty when hidden
     touched: float = 0.0  # monotonic time of the last change
     unsent_bytes: int = 0  # written since the last flush began …

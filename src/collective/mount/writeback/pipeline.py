@@ -248,6 +248,7 @@ class WriteBack:
             return
         self.dirty.touch(file, self._clock.monotonic())
         if file.for_recovery:
+            file.is_hot = file.is_hot if offset else data[0] != 0
             return
         gathered = min(max(GATHERED_BYTES, file.size_bytes // 8), GATHERED_MOST_BYTES)
         if file.in_place and not self.journal.space.half_full:
@@ -563,9 +564,9 @@ class WriteBack:
 
     async def settle(self, store_id: bytes, inode: int) -> None:
         """Answer a recall: send the queued changes of a directory's names, or a file's content, and wait for that
-        (`inode` is the number in the DataStore). Leaves behind a content that cannot be sent now, and changes that wait
-        for an upload: after UPLOAD_SECONDS, or at once if the nodes are full, since a command or another mount may need
-        the lease to free space."""
+        (`inode` is the number in the DataStore). Leaves behind half a transaction, a content that cannot be sent now,
+        and changes that wait for an upload: after UPLOAD_SECONDS, or at once if the nodes are full, since a command or
+        another mount may need the lease to free space."""
         if (queue := self._queues.get(store_id)) is not None:
             tickets = queue.schedule.changing_names_in(inode)
             if (file := self.dirty.find(store_id, inode)) is not None and file in self._removed:
@@ -576,6 +577,8 @@ class WriteBack:
         try:
             async with asyncio.timeout(CONTENT_SECONDS):
                 while (file := self.dirty.find(store_id, inode)) is not None and not self._is_removed(file):
+                    if file.writers and (journal := self._transaction_journal(file)) is not None and journal.is_hot:
+                        return
                     self._flusher.ask(file, last=True)
                     try:
                         await self.flush(store_id, file.ino)
