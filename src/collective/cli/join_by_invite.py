@@ -140,7 +140,7 @@ def _checked_place(text: str) -> str:
     try:
         parse_host_port(text, DEFAULT_PORT)
     except CollectiveError as error:
-        raise click.BadParameter(error.message) from error
+        raise click.BadParameter(str(error)) from error
     return text
 
 

@@ -99,7 +99,7 @@ def _send_email(config: EmailConfig, alert: Alert) -> str:
         raise Refused(f"{config.server} did not take the mail: {_words(error)}", hint) from error
     except OSError as error:
         failure = unreachable(config.server, error)
-        if begins_with_tls and getattr(error, "reason", "") == "WRONG_VERSION_NUMBER":
+        if begins_with_tls and port != TLS_PORT and getattr(error, "reason", "") == "WRONG_VERSION_NUMBER":
             failure.hint += ', or remove "security" for STARTTLS'
         raise failure from error
     return f"{config.server} refused {_reasons(refused)}" if refused else ""
