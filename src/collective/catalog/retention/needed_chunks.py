@@ -36,7 +36,7 @@ from collective.wire import feed_pb2, submit_pb2
 VERSIONS_AT_ONCE = 512  # some 10 ms between two rests
 CHUNKS_AT_ONCE = 2048  # likewise
 RELEASED_PER_ROUND = 100_000  # whose lists are in memory; the next round goes on with the others
-FIRST: Version = (b"", b"")  # before all versions
+BEFORE_ALL: Version = (b"", b"")  # in the order of their keys
 # whether this home (?1) gave up a version v
 _GIVEN_UP = (
     "EXISTS (SELECT 1 FROM stated_copies s"
@@ -87,7 +87,7 @@ class Garbage:
     lacking_lists: set[str] = field(default_factory=set)
     last_readable: set[bytes] = field(default_factory=set)
     awaited: set[str] = field(default_factory=set)
-    released_after: Version = FIRST
+    released_after: Version = BEFORE_ALL
 
 
 def newest_contents(writer: FeedWriter) -> object:
@@ -111,7 +111,7 @@ def find_unneeded(
     """
     found.newest = newest_contents(writer)
     released = yield from _find_released(writer, found.released_after)
-    found.released_after = released[-1][0] if len(released) >= RELEASED_PER_ROUND else FIRST
+    found.released_after = released[-1][0] if len(released) >= RELEASED_PER_ROUND else BEFORE_ALL
     pages = {name for _, layout in released for name in (*layout.pages, *layout.key_pages)}
     search = _Search(writer, chunks, pages, set(bases))
     search.rolled_back()
@@ -155,7 +155,9 @@ def _find_released(writer: FeedWriter, after: Version) -> Generator[None, None, 
     return found
 
 
-def _version_batches(writer: FeedWriter, condition: str, after: Version = FIRST) -> Iterator[list[tuple[Any, ...]]]:
+def _version_batches(
+    writer: FeedWriter, condition: str, after: Version = BEFORE_ALL
+) -> Iterator[list[tuple[Any, ...]]]:
     """Versions in order: (store, version, layout, and whether this home states it, is assigned it, holds it, gave it
     up, wrote it)."""
     query = (

@@ -39,7 +39,8 @@ class KeptFiles:
         self._now = now
         self._is_own = store.owner == reader.own_domain
         self._ages: dict[int, float] = {}  # by seq
-        self._ended: int | None = None  # the last whose time is over: an own seq, or a change in another's snapshot
+        self._ended_seq: int | None = None  # the last whose time is over, in an own DataStore
+        self._ended_change: int | None = None  # the same within the snapshot of another member's
 
     def is_kept(self, number: int) -> bool:
         """Whether a file's content, as the entries have it, is complete and its time is not over."""
@@ -79,16 +80,17 @@ class KeptFiles:
         """Whether a change's time is over: in an own DataStore by running time, elsewhere by its owner's clock."""
         keep_seconds = self._store.limits.keep_seconds
         if self._is_own:
-            if self._ended is None:
-                self._ended = seq_of_age(self._reader, self._store.feed_id, keep_seconds)
-            return change // CHANGES_PER_SEQ <= self._ended
+            if self._ended_seq is None:
+                self._ended_seq = seq_of_age(self._reader, self._store.feed_id, keep_seconds)
+            return change // CHANGES_PER_SEQ <= self._ended_seq
         if (feed := self._reader.feed(self._store.feed_id)) is None:
             return False
         if change // CHANGES_PER_SEQ > feed.dropped_seq:
             return self._is_older(feed, change, keep_seconds)
-        if self._ended is None:
-            self._ended = place_in_snapshot(self._reader, self._store, feed, int((self._now - keep_seconds) * 1e9))
-        return change <= self._ended
+        if self._ended_change is None:
+            at_ns = int((self._now - keep_seconds) * 1e9)
+            self._ended_change = place_in_snapshot(self._reader, self._store, feed, at_ns)
+        return change <= self._ended_change
 
     def _is_older(self, feed: Feed, change: int, age_seconds: float) -> bool:
         """At the owner also if it is dated as far in the future: the clock was wrong then, so its age is unknown."""

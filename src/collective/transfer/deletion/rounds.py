@@ -23,7 +23,7 @@ from collective.catalog.queries.copy_totals import copy_totals
 from collective.catalog.retention import release
 from collective.catalog.retention import unneeded_chunks as unneeded
 from collective.catalog.retention.conditions import chains, deletion_waits_for, is_round_due, note_round
-from collective.catalog.retention.needed_chunks import FIRST, Garbage, find_unneeded, may_be_garbage
+from collective.catalog.retention.needed_chunks import BEFORE_ALL, Garbage, find_unneeded, may_be_garbage
 from collective.catalog.retention.popular import forget_longest_unread, missing_space_bytes
 from collective.catalog.retention.release import GivenUp, Rule
 from collective.catalog.retention.running_time import note_running
@@ -76,7 +76,7 @@ class Deletion:
     _last_at: float = -math.inf
     _pause: Backoff = field(default_factory=lambda: Backoff(2 * LOOK_SECONDS, RETRY_SECONDS))  # after a round stopped
     _full_until: float = -math.inf
-    _released_after: Version = FIRST  # as in `Garbage`
+    _released_after: Version = BEFORE_ALL  # as in `Garbage`
     _placed: int = 0  # versions on this home at the last look
     _awaited: Set[str] = frozenset()  # absent members for which the last round kept surplus copies
     _has_kept_surplus: bool = False  # the last round, for any member
