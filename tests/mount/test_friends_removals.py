@@ -1,5 +1,6 @@
 """What bob removes from alice's DataStore while she is away. In virtual time."""
 
+import asyncio
 import errno
 import math
 import os
@@ -13,11 +14,12 @@ from support.memory import tmp_path as tmp_path
 from test_flush_model import small_chunks_and_no_threads as small_chunks_and_no_threads
 from test_write_queue_model import append, drained, library, play
 from test_writing import file, folder, top
-from virtual_homes import Homes
+from virtual_homes import Homes, now
 
 from collective.catalog import datastores
 from collective.catalog.commit import outbox
 from collective.catalog.limits import DAY_SECONDS
+from collective.catalog.tree.operations import RENAME_NO_REPLACE
 from collective.core.errors import Refused
 from collective.wire import control_pb2
 
@@ -144,5 +146,27 @@ def test_a_file_whose_edit_was_refused_can_be_trashed(tmp_path: Path) -> None:
             await move_to_trash(mount, b"notes")
             await drained(homes, mount)
         assert await alices_contents(homes) == {".Trash-0-bob/files/notes": b"old"}
+
+    play(tmp_path, story)
+
+
+def test_without_its_coordinator_a_mount_waits_for_it_once(tmp_path: Path) -> None:
+    """GNU `mv` renames each file without replacing, which the owner decides while it can be asked."""
+
+    async def story(homes: Homes) -> None:
+        names = [b"%d" % number for number in range(20)]
+        for name in names:
+            put(homes.alice.catalog, b"/media/" + name, name)
+        homes.federation.sync()
+        async with homes.bob.mounted(tmp_path / "journals") as mount:
+            await homes.bob.kill()
+            await asyncio.sleep(1.5)  # until the mount has noticed
+            began = now()
+            for name in names:
+                await mount.files.rename((top(mount), name), (top(mount), b"moved " + name), RENAME_NO_REPLACE)
+            assert now() - began < 4
+            homes.bob.start()
+            await drained(homes, mount)
+        assert await alices_contents(homes) == {f"moved {name.decode()}": name for name in names}
 
     play(tmp_path, story)

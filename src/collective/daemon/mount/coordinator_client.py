@@ -77,6 +77,7 @@ class CoordinatorClient:
         self._clock = clock
         self._observer = observer
         self._connection: DataConnection | None = None
+        self._disconnected_at = clock.monotonic()
         self._opened = asyncio.Event()
         self._tried = asyncio.Event()
         self.session = 0
@@ -123,6 +124,9 @@ class CoordinatorClient:
     async def submit(
         self, store_id: bytes, operations: Sequence[submit_pb2.StagedOperation], *, compare_and_set: bool
     ) -> Sequence[submit_pb2.OperationOutcome]:
+        is_away = self._connection is None and self._clock.monotonic() > self._disconnected_at + OPEN_SECONDS
+        if compare_and_set and is_away:  # a program waits, and would do so for each of its files
+            raise _no_answer()
         outcomes: list[submit_pb2.OperationOutcome] = []
         for portion in _portions(operations):
             request = submit_pb2.SubmitRequest(
@@ -244,9 +248,7 @@ class CoordinatorClient:
     async def _open_connection(self) -> DataConnection:
         """The connection, waited for a moment. Raises: Unreachable."""
         if self._connection is None and not await is_set_within(self._opened, OPEN_SECONDS):
-            raise Unreachable(
-                "this home's coordinator does not answer", "`collective status` shows the line that starts it"
-            )
+            raise _no_answer()
         if self._connection is None:
             raise Unreachable("the connection to this home's coordinator was lost")
         return self._connection
@@ -355,6 +357,7 @@ class CoordinatorClient:
         if connection is not None:
             self.session += 1
             self._valid_until = 0.0
+            self._disconnected_at = self._clock.monotonic()
             await connection.close()
 
     async def _recalled(
@@ -378,6 +381,10 @@ async def _flush(
     except CollectiveError as error:
         return control_pb2.FlushMountsReply(unsent_reason=error.message)
     return control_pb2.FlushMountsReply()
+
+
+def _no_answer() -> Unreachable:
+    return Unreachable("this home's coordinator does not answer", "`collective status` shows the line that starts it")
 
 
 @contextmanager
