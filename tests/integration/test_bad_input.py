@@ -66,7 +66,7 @@ def test_arguments_that_no_request_can_hold(alice: Home) -> None:
     clear(alice.run(*change, "--quota", "9" * 400), "too large")
     clear(alice.run(*change, "--keep", "9" * 30 + "d"), "too large")
     clear(alice.run(*change, "--keep", "6M"), "minutes or months")
-    clear(alice.run(*change, "--backup-within", "1M"), "minutes or months")
+    clear(alice.run(*change, "--backup-within", "90M"), "means minutes", code=0)  # 0.1.0 accepted it
     clear(alice.run("put", f"{Path(__file__).parent}/..", Path(__file__).parent, "/media/"), "the same name")
     clear(alice.run("restore", "/media/a", "--version", "9" * 30), "too large for --version")
     clear(alice.run("pending", "--discard", "9" * 30), "too large for --discard")

@@ -10,7 +10,7 @@ from collective.catalog.datastores import WAS_AT
 from collective.catalog.queries.former_folders import MADE_FROM
 from collective.cli.arguments import current_folder, current_home, plain_path, shown_name
 from collective.cli.calls import call, commit, list_datastores, locate, own_domain, own_path, place_of, stream
-from collective.cli.datastore_limits import limit_lines, limit_options, parse_period, settings_request
+from collective.cli.datastore_limits import could_mean_months, limit_lines, limit_options, settings_request
 from collective.cli.datastore_rights import access_lines, grant, grant_dict, grant_line, revoke, why
 from collective.cli.legacy_addresses import full_address
 from collective.cli.mount_flush import flush_mounts
@@ -18,7 +18,7 @@ from collective.cli.printing import confirmed, fields_of, json_option, note, pri
 from collective.cli.times import shown_duration
 from collective.core.errors import MOVED, Conflict, NotFound, Refused, Unreachable, moved_error
 from collective.core.printable import exact_text
-from collective.core.sizes import format_count, format_size
+from collective.core.sizes import format_count, format_size, parse_duration
 from collective.daemon.home import Home
 from collective.daemon.home_folder import HomeFolder
 from collective.health.store_safety import BACKUP_WITHIN
@@ -150,7 +150,9 @@ def set_(
     if backup_within is not None and backup_within.lower() == "none":
         notes[BACKUP_WITHIN] = ""
     elif backup_within is not None:
-        parse_period("--backup-within", backup_within)
+        parse_duration(backup_within)
+        if could_mean_months(backup_within):
+            note(f"the M in --backup-within {backup_within} means minutes; write months as days, such as 180d")
         notes[BACKUP_WITHIN] = backup_within
     home = current_home()
     plain = own_path(home, path, "change its settings")

@@ -65,8 +65,10 @@ def settings_request(
     Misconfigured, Refused."""
     keep, quota, overflow = options["keep"], options["quota"], options["overflow"]
     check_number("--keep-versions", options["keep_versions"] or 0)
+    if keep is not None and could_mean_months(keep):
+        raise Misconfigured(f"--keep {keep} could mean minutes or months", "write it as 180d or 6min")
     limits = control_pb2.DataStoreLimits(
-        keep_seconds=int(parse_period("--keep", keep)) if keep is not None else None,
+        keep_seconds=int(parse_duration(keep)) if keep is not None else None,
         keep_versions=options["keep_versions"],
         append_only=options["append_only"],
         quota_bytes=_quota(quota) if quota is not None else None,
@@ -82,11 +84,8 @@ def settings_request(
     )
 
 
-def parse_period(option: str, text: str) -> float:
-    """Seconds, for an option that people may think of in months. Raises: Misconfigured."""
-    if re.search(r"\d\s*M\b", text):
-        raise Misconfigured(f"{option} {text} could mean minutes or months", "write it as 180d or 6min")
-    return parse_duration(text)
+def could_mean_months(duration: str) -> bool:
+    return re.search(r"\d\s*M\b", duration) is not None
 
 
 def _quota(text: str) -> int:
