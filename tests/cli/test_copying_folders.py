@@ -22,6 +22,7 @@ from click.testing import CliRunner, Result
 from support.homes import wait_for
 from support.memory import folder_in_memory, held_bytes
 from support.power import synced_inodes
+from support.terminals import shown_at_terminal
 
 from collective.catalog import Reader
 from collective.catalog.database import packed_map
@@ -51,6 +52,7 @@ from collective.wire.control_pb2 import (
 
 YEAR_1601_NS = -11_644_473_600 * 10**9
 LONG_NAME = "漢" * 83 + ".mkv"  # 253 bytes
+ERASE_LINE = "\x1b[2K"
 
 
 class Library:
@@ -1485,3 +1487,22 @@ async def test_put_names_the_holders_of_the_content_and_not_of_the_last_entry() 
     batches = [put._CommittedBatch(CommitReply(), versions) for versions in ([b"film"], [])]
     await put._await_level(Mock(call=call), batches, 1, result := put.PutResult(asked="two"))
     assert result.holders == ["alice", "bob"]
+
+
+def test_deleting_an_append_only_datastore_names_the_way_out(library: Library, source: Path) -> None:
+    (source / "film").write_text("film")
+    library.run("put", source / "film", "/media/")
+    library.run("datastore", "set", "/media", "--append-only")
+    for options in ((), ("--recursive",)):
+        error = library.run("datastore", "delete", "/media", *options, fails=True).exception
+        assert "datastore set /media --no-append-only" in error.hint
+
+
+def test_the_progress_bar_goes_and_spares_a_printed_file(library: Library, source: Path) -> None:
+    (source / "letter").write_text("Dear Bob,\nno newline")
+    library.run("put", source / "letter", "/media/")
+    get = [sys.executable, "-m", "collective.cli.main", "--home", str(library.home), "get", "/media/letter"]
+    assert shown_at_terminal([*get, "-"]) == "Dear Bob,\r\nno newline"
+    bar, _, left = shown_at_terminal([*get, str(source / "back")]).rpartition(ERASE_LINE)
+    assert "letter" in bar
+    assert left.startswith("Fetched 1 file")

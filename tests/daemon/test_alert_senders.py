@@ -195,6 +195,14 @@ def test_implicit_tls_is_suggested_only_without_a_greeting(receiver: Receiver, m
     assert ('"security": "tls"' in raised.value.hint) == may_be_tls
 
 
+@pytest.mark.parametrize("receiver", [GreetsAndHangsUp], indirect=True)
+def test_starttls_is_suggested_after_a_plain_greeting(receiver: Receiver) -> None:
+    (sender,) = alert_senders(email_to(receiver, security="tls"))
+    with pytest.raises(Unreachable, match="does not begin with TLS") as raised:
+        sender.send(ALERT)
+    assert 'remove "security" for STARTTLS' in raised.value.hint
+
+
 @pytest.mark.parametrize("receiver", [Mailbox], indirect=True)
 def test_a_user_without_a_password_file_is_told_so(receiver: Receiver) -> None:
     (sender,) = alert_senders(email_to(receiver, user="alice"))

@@ -5,6 +5,7 @@ import pty
 import re
 import subprocess
 from collections.abc import Sequence
+from contextlib import suppress
 
 SECONDS = 60
 
@@ -43,3 +44,18 @@ def first_line_at_terminal(command: Sequence[str]) -> str:
             return terminal.readline()
         finally:
             process.terminate()
+
+
+def shown_at_terminal(command: Sequence[str]) -> str:
+    """All that a command writes to its terminal, escape sequences included. It must succeed."""
+    ours, theirs = pty.openpty()
+    environment = {**os.environ, "TERM": "xterm"}
+    with subprocess.Popen(command, stdin=theirs, stdout=theirs, stderr=theirs, env=environment) as process:
+        os.close(theirs)
+        shown = b""
+        with suppress(OSError):  # the other end is closed
+            while part := os.read(ours, 4096):
+                shown += part
+    os.close(ours)
+    assert process.returncode == 0, shown
+    return shown.decode()
