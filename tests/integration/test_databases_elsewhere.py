@@ -1,5 +1,6 @@
 """SQLite databases that a program fills at one home, while others read them all the time at another."""
 
+import shutil
 import sqlite3
 import subprocess
 import sys
@@ -9,7 +10,7 @@ from pathlib import Path
 from threading import Event
 
 import pytest
-from support.homes import Federation, wait_for
+from support.homes import Federation, Home, wait_for
 from support.poor_machine import check_mounting
 
 RIGHTS = {"shared": "read,write,delete", "shown": "read"}
@@ -112,3 +113,96 @@ def test_readers_at_another_home_find_databases_as_of_a_commit(federation: Feder
     wait_for((there / "shared/later").exists, "what follows the writer's end")
     assert look(there / "shared/delete.db") == committed[0]
     assert (there / "shared/delete.db").read_bytes() == content, "its journal came too, and bob's reader rolled it back"
+
+
+def add_part(database: sqlite3.Connection) -> None:
+    with database:
+        (part,) = database.execute("SELECT count(DISTINCT part) FROM films").fetchone()
+        database.executemany("INSERT INTO films VALUES (?, hex(randomblob(50)))", [(part,)] * TITLES)
+
+
+@pytest.fixture
+def alice(federation: Federation, tmp_path: Path) -> Home:
+    """With a mount at `here`."""
+    check_mounting()
+    home = federation.found("alice")
+    home.ok("datastore", "create", "/media", "--replicas", "1")
+    home.start()
+    (tmp_path / "here").mkdir()
+    home.ok("mount", tmp_path / "here")
+    return home
+
+
+def make_database(path: Path, journal: str) -> None:
+    with closing(sqlite3.connect(path)) as database:
+        database.execute(f"PRAGMA journal_mode = {journal}")
+        database.execute("CREATE TABLE padding AS SELECT randomblob(7000000)")
+        database.execute("CREATE TABLE films (part INTEGER, title TEXT)")
+        database.execute("CREATE INDEX titles ON films (title)")
+
+
+def parts_in_library(home: Home, folder: Path) -> int:
+    """As `look`, at a copy of the database with its journal or log."""
+    shutil.rmtree(folder, ignore_errors=True)
+    home.ok("get", "/media", folder)
+    return look(folder / "x.db")
+
+
+def defer(home: Home, path: Path) -> None:
+    """Use up what the database may waste, and leave two commits unsent."""
+    for number in range(14):
+        with closing(sqlite3.connect(path)) as database:
+            add_part(database)
+        if number < 12:
+            home.ok("get", "/media/x.db", path.parents[2] / "sent")
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("journal", ["delete", "wal"])
+def test_a_restart_of_the_coordinator_sends_no_journal_without_its_database(
+    alice: Home, tmp_path: Path, journal
+) -> None:
+    make_database(path := tmp_path / "here/media/x.db", journal)
+    defer(alice, path)
+    with closing(sqlite3.connect(path)) as database:
+        add_part(database)
+        if journal == "delete":
+            database.execute("PRAGMA cache_size = 5")
+            database.execute("UPDATE films SET title = hex(randomblob(50))")
+        alice.stop()
+        alice.start()
+        assert parts_in_library(alice, tmp_path / "copy") == 12
+        database.commit()
+    assert parts_in_library(alice, tmp_path / "copy") == 15
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("checkpoint", ["RESTART", "TRUNCATE"])
+def test_the_log_of_a_killed_program_does_not_stay_beside_later_contents(
+    alice: Home, tmp_path: Path, checkpoint
+) -> None:
+    make_database(path := tmp_path / "here/media/x.db", "wal")
+    with closing(sqlite3.connect(path)) as database:
+        add_part(database)
+    subprocess.run(
+        [sys.executable, "-c", KILLED_WRITER.replace("os.kill", "database.commit(); os.kill"), path], check=False
+    )
+    assert parts_in_library(alice, tmp_path / "copy") == 1
+    with closing(sqlite3.connect(path)) as database:
+
+        def shows_a_later_commit() -> bool:
+            add_part(database)
+            database.execute(f"PRAGMA wal_checkpoint({checkpoint})")
+            return parts_in_library(alice, tmp_path / "copy") > 2
+
+        wait_for(shows_a_later_commit, "a later commit in the library")
+
+
+@pytest.mark.long
+def test_the_journal_of_a_killed_program_waits_for_the_others(alice: Home, tmp_path: Path) -> None:
+    make_database(path := tmp_path / "here/media/x.db", "delete")
+    defer(alice, path)
+    with closing(sqlite3.connect(path)):
+        subprocess.run([sys.executable, "-c", KILLED_WRITER, path], check=False)
+        assert parts_in_library(alice, tmp_path / "copy") == 12
+    assert parts_in_library(alice, tmp_path / "copy") == 14

@@ -13,6 +13,7 @@ from collective.mount.library_interface import Space
 from collective.mount.writeback import pipeline, send_timing
 from collective.mount.writeback.dirty_files import DirtyFile, DirtyTable
 from collective.mount.writeback.send_timing import LONGEST_SECONDS, SendTiming
+from collective.mount.writeback.sqlite_journal import MAGIC_NUMBERS, SqliteJournal
 from collective.mount.writeback.storage_need import StorageNeed
 
 STORE = b"s" * 32
@@ -320,7 +321,7 @@ async def test_others_see_a_database_as_it_was_synced(world: World) -> None:
     gate, hook = held_uploads()
     async with mounted(world, world.committer(hook)) as mount:
         number, journal = mount.create(b"books.db"), mount.create(b"books.db-journal")
-        mount.file(journal).for_recovery = True
+        mount.file(journal).sqlite_journal = SqliteJournal(world.ino(number), is_log=False)
         for one in (number, journal):
             mount.opened(one)
             await mount.write(one, 0, b"1" * 9000)
@@ -341,7 +342,7 @@ async def test_a_database_that_grows_is_not_sent_in_the_middle_of_a_transaction(
     """SQLite spills its last page and the new ones, and writes the first page at the commit."""
     async with mounted(world) as mount:
         number, journal = mount.create(b"books.db"), mount.create(b"books.db-journal")
-        mount.file(journal).for_recovery = True
+        mount.file(journal).sqlite_journal = SqliteJournal(world.ino(number), is_log=False)
         for one in (number, journal):
             mount.opened(one)
         await mount.write(number, 0, b"1" * 8192)
@@ -354,6 +355,27 @@ async def test_a_database_that_grows_is_not_sent_in_the_middle_of_a_transaction(
         mount.clock.advance(2 * send_timing.FOLLOWED_SECONDS)
         await mount.write(number, 4096 + MIB, b"2" * MIB)
         assert not mount.replay._flusher.is_under_way(world.ino(number))
+
+
+@pytest.mark.parametrize("beginning", [*MAGIC_NUMBERS, bytes(4), b"text"])
+async def test_a_recall_leaves_a_database_and_its_hot_journal_until_the_close(world: World, beginning: bytes) -> None:
+    async with mounted(world, may_defer=True) as mount:
+        number, journal = mount.create(b"books.db"), mount.create(b"books.db-journal")
+        await mount.write(number, 0, b"1" * 9000)
+        await mount.replay.wait()
+        mount.replay._timing.is_due = lambda *_, **__: False  # as after many small changes
+        mount.replay._journal_of = {world.ino(number): mount.file(journal)}.get
+        mount.file(journal).sqlite_journal = SqliteJournal(world.ino(number), is_log=False)
+        mount.opened(number)
+        await mount.write(journal, 0, beginning)
+        await mount.write(number, 0, b"2")
+        for one in (journal, number):
+            await mount.replay.settle(mount.file(one).store_id, one)
+        sent = world.read(b"books.db")[:1], world.read(b"books.db-journal")
+        assert sent == ((b"1", b"") if beginning in MAGIC_NUMBERS else (b"2", beginning))
+        mount.replay._journal_of = {}.get
+        mount.closed(number)
+        await until(lambda: world.read(b"books.db").startswith(b"2"))
 
 
 def test_a_small_file_that_is_overwritten_without_a_pause_is_no_stream() -> None:

@@ -31,12 +31,10 @@ from collective.mount.journal.journal import Journal
 from collective.mount.writeback.dirty_files import DirtyFile, DirtyTable
 from collective.mount.writeback.file_flushes import Settled
 from collective.mount.writeback.flush import Flush
+from collective.mount.writeback.sqlite_journal import JOURNAL_SUFFIXES
 from collective.wire import feed_pb2
 
 CONTENT_SEQ = 0  # no record of the journal has it
-DATABASE_JOURNALS = (b"-journal", b"-wal")
-"""SQLite's suffixes for them. Other homes do not see this one's locks, so a program there would take the file for a hot
-journal, and roll the database back. Source: sqlite.org/lockingv3.html, section 4.1."""
 
 
 class LeasedNames:
@@ -323,7 +321,7 @@ class TreeView:
         """A database's unsent rollback journal or log, if it has one that is not empty."""
         if (place := self.place_of(ino)) is None:
             return None
-        for suffix in DATABASE_JOURNALS:
+        for suffix in JOURNAL_SUFFIXES:
             with suppress(NotFound, Refused):
                 journal = self._dirty.get(self.lookup(place[0], place[1] + suffix).ino)
                 if journal is not None and journal.size_bytes:

@@ -23,12 +23,13 @@ from collective.core.layout import CHUNKS_PER_PAGE, INLINE_LIMIT_BYTES, MAX_CHUN
 from collective.core.observe import Observer
 from collective.mount.changes.leases import Leases
 from collective.mount.changes.store_rules import StoreRules
-from collective.mount.changes.view import DATABASE_JOURNALS, TreeView
+from collective.mount.changes.view import TreeView
 from collective.mount.coordinator_interface import Committer
 from collective.mount.files.handles import OpenInode
 from collective.mount.writeback.dirty_files import Base, DirtyFile, base_size
 from collective.mount.writeback.extents import Piece
 from collective.mount.writeback.pipeline import WriteBack
+from collective.mount.writeback.sqlite_journal import JOURNAL_SUFFIXES, LOG_SUFFIX, SqliteJournal
 from collective.mount.writeback.storage_need import ChangedChunks
 
 LEVEL_SECONDS = 10.0
@@ -260,13 +261,21 @@ class FileContents:
                 base.check()
             file = self._dirty.begin(node.ino, node.store_id, base, node.mtime_ns)
             place = self._view.place_of(node.ino)
-            file.for_recovery = place is not None and place[1].endswith(DATABASE_JOURNALS)
+            file.sqlite_journal = place and self._as_sqlite_journal(*place)
             file.is_shared_memory = place is not None and self._is_shared_memory(*place)
             if not node.link_count or file.is_shared_memory:
                 self.write_back.orphan(node.ino)
         if is_open:
             self.open_inodes[node.ino].changed = file
         return file
+
+    def _as_sqlite_journal(self, folder_ino: int, name: bytes) -> SqliteJournal | None:
+        if not name.endswith(JOURNAL_SUFFIXES):
+            return None
+        journal = SqliteJournal(0, is_log=name.endswith(LOG_SUFFIX))
+        with suppress(NotFound, Refused):
+            journal.database_ino = self._view.lookup(folder_ino, name.rpartition(b"-")[0]).ino
+        return journal
 
     def _is_shared_memory(self, folder_ino: int, name: bytes) -> bool:
         """Whether a name belongs to a database that is open here. Other files may end so too: `libxcb-shm`."""

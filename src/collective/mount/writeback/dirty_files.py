@@ -23,6 +23,7 @@ from collective.core.layout import MAX_CHUNK_SIZE_BYTES
 from collective.core.sizes import KIB
 from collective.mount.journal.records import BaseRecord, TruncateRecord, WriteRecord
 from collective.mount.writeback.extents import ZEROS, Extents, Piece, merge_ranges
+from collective.mount.writeback.sqlite_journal import SqliteJournal
 from collective.mount.writeback.storage_need import ChangedChunks, StorageNeed
 
 Base = Inline | VersionReference
@@ -124,8 +125,8 @@ class DirtyFile:
     # whether and when to flush
     unowned: bool = False  # its last name is gone: nothing is sent any more
     is_shared_memory: bool = False  # of a database: unowned although it has a name
-    for_recovery: bool = False  # a database's rollback journal or log: not sent while it is open here
-    is_hot: bool = True  # such a journal does not begin with zeros, as SQLite's PERSIST mode leaves it after a commit
+    sqlite_journal: SqliteJournal | None = None  # if it is one
+    missed_recall: bool = False  # a database that gave up its lease unsent: it is not deferred at its close
     writers_by_ino: Mapping[int, int] = field(default_factory=dict)  # the table's counts; empty when hidden
     touched: float = 0.0  # monotonic time of the last change
     unsent_bytes: int = 0  # written since the last flush began …
@@ -152,6 +153,18 @@ class DirtyFile:
     def writers(self) -> int:
         """How many handles may still write to it."""
         return self.writers_by_ino.get(self.ino, 0)
+
+    @property
+    def is_needed_by_open_database(self) -> bool:
+        """Whether it is a hot journal or log of a database that a program has open for writing."""
+        if (journal := self.sqlite_journal) is None:
+            return False
+        return journal.is_hot and self.size_bytes > 0 and journal.database_ino in self.writers_by_ino
+
+    @property
+    def is_published_log(self) -> bool:
+        """Whether it is a write-ahead log of which the library has an earlier content, as after a program's crash."""
+        return self.sqlite_journal is not None and self.sqlite_journal.is_log and base_size(self.base) > 0
 
     @property
     def dirty(self) -> bool:

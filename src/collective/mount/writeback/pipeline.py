@@ -247,8 +247,8 @@ class WriteBack:
         if file.unowned:  # nothing of it is sent, and it may have been discarded meanwhile
             return
         self.dirty.touch(file, self._clock.monotonic())
-        if file.for_recovery:
-            file.is_hot = file.is_hot if offset else data[0] != 0
+        if file.sqlite_journal is not None:
+            file.sqlite_journal.wrote(offset, data)
             return
         gathered = min(max(GATHERED_BYTES, file.size_bytes // 8), GATHERED_MOST_BYTES)
         if file.in_place and not self.journal.space.half_full:
@@ -297,10 +297,10 @@ class WriteBack:
             return
         if (file := self.dirty.get(ino)) is None:
             return
-        if file.for_recovery:
+        if file.sqlite_journal:
             return  # it is removed in a moment, or left behind by a program that died
         journal = self._transaction_journal(file)
-        if journal is not None or self._timing.is_due(file, self._clock.monotonic()):
+        if journal is not None or file.missed_recall or self._timing.is_due(file, self._clock.monotonic()):
             self._flusher.ask(file, last=True)
         elif file.records:
             self._deferred[ino] = file.records[-1]
@@ -323,11 +323,14 @@ class WriteBack:
     def synced(self, ino: int) -> None:
         """A program called fsync, so other homes may see the file as it is now."""
         file = self.dirty.get(ino)
-        if file is None or file.for_recovery or not file.records:
+        if file is None or file.sqlite_journal or not file.records:
             return
         file.may_be_complete = True
         if self._timing.is_due_while_open(file, self._clock.monotonic()):
+            log = self._transaction_journal(file)
             self._flusher.ask_before_close(file)
+            if log is not None and log.is_published_log:
+                self._flusher.ask(log)
 
     def closing(self, ino: int) -> None:
         """A program called close(2), perhaps not as the last writer. Until the file is `released`, its content is
@@ -340,7 +343,7 @@ class WriteBack:
     def _flush_closing(self) -> None:
         closing, self._closing = self._closing, {}
         for file in map(self.dirty.get, closing):
-            if file is None or file.for_recovery or self._transaction_journal(file) is not None:
+            if file is None or file.sqlite_journal or self._transaction_journal(file) is not None:
                 continue
             if self._timing.is_due(file, self._clock.monotonic(), is_closed=True):
                 self._flusher.ask_before_close(file)
@@ -577,7 +580,9 @@ class WriteBack:
         try:
             async with asyncio.timeout(CONTENT_SECONDS):
                 while (file := self.dirty.find(store_id, inode)) is not None and not self._is_removed(file):
-                    if file.writers and (journal := self._transaction_journal(file)) is not None and journal.is_hot:
+                    journal = self._transaction_journal(file) or file  # a database and its journal stay together
+                    if journal.is_needed_by_open_database:
+                        file.missed_recall = True
                         return
                     self._flusher.ask(file, last=True)
                     try:
@@ -618,9 +623,9 @@ class WriteBack:
             scope = PathScope(self._library, request)
             files = [file for file in self.dirty if self._was_saved(file, last_seq) and scope.has_content(file.ino)]
             if not request.awaits_uploads:
-                files = [file for file in files if not file.for_recovery]
+                files = [file for file in files if file.sqlite_journal is None]
             elif any(
-                file.for_recovery and not self._timing.is_due_at_tick(file, self._clock.monotonic()) for file in files
+                file.sqlite_journal and not self._timing.is_due_at_tick(file, self._clock.monotonic()) for file in files
             ):
                 await asyncio.sleep(TICK_SECONDS)  # its program may be about to remove it, and so to commit
                 continue
@@ -651,8 +656,8 @@ class WriteBack:
         """Whether a file that the library has was changed up to the journal's record `upto`, and is to be flushed."""
         if self._is_removed(file) or not file.records or self.is_new(file.store_id, file.ino & NUMBER_MASK):
             return False
-        if file.for_recovery:  # only one that is not in use
-            return not file.writers and file.records[-1] <= upto
+        if file.sqlite_journal:  # only one that is not in use
+            return not (file.writers or file.is_needed_by_open_database) and file.records[-1] <= upto
         return file.records[0] <= upto
 
     async def _finished_unless_failing(self, queue: StoreQueue, tickets: Sequence[int], files: list[DirtyFile]) -> None:
@@ -755,6 +760,8 @@ class WriteBack:
             if file.unowned:
                 self.journal.settle(file.take_overwritten())
             elif len(file.records) >= least_records and not self._flusher.is_under_way(file.ino):
+                if file.sqlite_journal and (database := self.dirty.get(file.sqlite_journal.database_ino)):
+                    self._flusher.ask(database)
                 self._flusher.ask(file)
 
     def _queued_count(self) -> int:

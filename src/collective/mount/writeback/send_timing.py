@@ -152,8 +152,10 @@ class SendTiming:
     def is_due_at_tick(self, file: DirtyFile, now: float, open_files: int = 1) -> bool:
         """As `is_due`, of a file that may be open: also whether writing has paused, or went on for too long.
         `open_files`: how many have a writer and unsent changes."""
-        if file.for_recovery:
-            return not file.writers and now >= file.touched + LEFT_SECONDS
+        if file.sqlite_journal is not None:
+            if file.sqlite_journal.database_ino and file.grown_bytes and not file.size_bytes:
+                return True  # others would apply what the library has of it to a later content of its database
+            return not (file.writers or file.is_needed_by_open_database) and now >= file.touched + LEFT_SECONDS
         is_large = file.size_bytes > STREAM_BYTES and file.extents.size_bytes >= LEAST_BYTES
         is_stream = is_large and file.provisional and file.is_appended_to and not file.may_be_complete
         idle_seconds = max(STREAM_IDLE_SECONDS if is_stream else IDLE_SECONDS, open_files * IDLE_SECONDS_PER_FILE)

@@ -1,0 +1,26 @@
+"""SQLite's rollback journals and write-ahead logs (sqlite.org/fileformat.html; lockingv3.html, section 4.1).
+
+A reader applies such a file to the database beside it, without checking that the two are of the same moment. So a mount
+sends one only together with its database, and avoids even that while the database is open: a reader at another home
+does not see this one's locks, so it would take the file for the remains of a crash, and remove it.
+"""
+
+from dataclasses import dataclass
+
+LOG_SUFFIX = b"-wal"
+JOURNAL_SUFFIXES = (b"-journal", LOG_SUFFIX)
+MAGIC_NUMBERS = (b"\xd9\xd5\x05\xf9", b"\x37\x7f\x06\x82", b"\x37\x7f\x06\x83")  # of a journal; of a log, by byte order
+
+
+@dataclass(slots=True)
+class SqliteJournal:
+    """What is known of a changed file whose name ends like that of a journal or log."""
+
+    database_ino: int  # 0: there is no such file
+    is_log: bool
+    is_hot: bool = True  # a reader would apply it; assumed until its beginning is written
+
+    def wrote(self, offset: int, data: bytes | memoryview) -> None:
+        """A journal begins with zeros until the database is changed, and in PERSIST mode after the commit."""
+        if not offset:
+            self.is_hot = bytes(data[:4]) in MAGIC_NUMBERS
