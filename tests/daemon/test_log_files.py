@@ -5,6 +5,7 @@ import io
 import json
 import os
 import pty
+import subprocess
 import threading
 import time
 import weakref
@@ -41,9 +42,10 @@ def test_a_process_is_logged_once_wherever_its_stderr_goes(tmp_path: Path) -> No
     assert [json.loads(line)["event"] for line in log.read_text().splitlines()] == ["node.started", "node.ended"]
 
 
-def test_a_log_that_somebody_removed_is_begun_again(tmp_path: Path) -> None:
+@pytest.mark.parametrize("command", ["rm node.log", "mv node.log old", "mv node.log old; touch node.log"])
+def test_a_log_that_was_removed_or_rotated_is_begun_again(tmp_path: Path, command: str) -> None:
     observer = LogObserver(io.StringIO(), kept=tmp_path / "node.log")
-    (tmp_path / "node.log").unlink()
+    subprocess.run(["sh", "-c", command], cwd=tmp_path, check=True)
     observer.info("node.started")
     (line,) = shown(tmp_path, "--process", "node", "--process", "node")
     assert "node.started" in line

@@ -46,13 +46,21 @@ class LogFile:
         """A full disk loses lines and nothing else."""
         with self._lock, contextlib.suppress(OSError):
             opened = os.fstat(self._descriptor)
-            if opened.st_size > MOST_BYTES or not opened.st_nlink:  # or it was deleted
+            if opened.st_size > MOST_BYTES or not _is_at(self._path, opened):  # deleted, or renamed by logrotate
                 rotate_log(self._path)  # unless another process of the same log just did
                 with open_log_file(self._path) as fresh:
                     os.dup2(fresh.fileno(), self._descriptor, inheritable=self._is_stderr)
             if not self._is_stderr:
                 start = b"\n" if _ends_mid_line(self._path) else b""
                 os.write(self._descriptor, start + line.encode(errors="replace") + b"\n")
+
+
+def _is_at(path: Path, opened: os.stat_result) -> bool:
+    """True also where its folder is gone, or cannot be asked: no other log could be opened."""
+    try:
+        return os.path.samestat(path.stat(), opened)
+    except OSError:
+        return not os.path.isdir(path.parent)
 
 
 def _ends_mid_line(path: Path) -> bool:
