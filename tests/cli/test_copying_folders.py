@@ -1506,3 +1506,12 @@ def test_the_progress_bar_goes_and_spares_a_printed_file(library: Library, sourc
     bar, _, left = shown_at_terminal([*get, str(source / "back")]).rpartition(ERASE_LINE)
     assert "letter" in bar
     assert left.startswith("Fetched 1 file")
+
+
+def test_a_current_folder_that_is_gone_is_named(library: Library, source: Path) -> None:
+    (gone := source / "gone").mkdir()
+    command = [sys.executable, "-m", "collective.cli.main", "--home", str(library.home), "put", ".", "/media/x"]
+    done = subprocess.run(
+        ["sh", "-c", 'rmdir "$PWD"; exec "$@"', "-", *command], cwd=gone, capture_output=True, check=False
+    )
+    assert b"the current folder does not exist any more" in done.stderr

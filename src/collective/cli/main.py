@@ -150,6 +150,8 @@ def _explain(error: Exception, words: Sequence[str]) -> CollectiveError:
         return error
     if isinstance(error, OSError):  # a file that a person named, or where the output goes
         where = f": {path}" if (path := failed_file(error)) else ""
+        if isinstance(error, FileNotFoundError) and not path and _is_current_folder_gone():
+            return Refused("the current folder does not exist any more", "`cd` to another, and type the command again")
         hint = disk_error(error, "").hint if path and error.errno in (errno.EIO, errno.EROFS) else ""
         return Refused(f"{error.strerror or error}{where}", hint or _hint_for_foreign_files(error))
     if isinstance(error, RuntimeError) and "can't start new thread" in str(error):
@@ -159,6 +161,14 @@ def _explain(error: Exception, words: Sequence[str]) -> CollectiveError:
             return Refused(f"{os.fsencode(word).decode(errors='backslashreplace')} is not UTF-8 text")
     hint = "set COLLECTIVE_DEBUG=1 and run it again to see where; please report it"
     return import_failure(error) or CollectiveError(f"internal error: {type(error).__name__}: {error}", hint)
+
+
+def _is_current_folder_gone() -> bool:
+    try:
+        os.getcwd()
+    except FileNotFoundError:
+        return True
+    return False
 
 
 def _hint_for_foreign_files(error: BaseException | None) -> str:

@@ -67,7 +67,7 @@ def hold_findings(process: str, lag: lane_pb2.LoopHolds) -> Iterable[Finding]:
         yield Finding(
             "warning",
             f"{process} did not answer for {lag.recent_seconds:.1f} s a moment ago",
-            "its log says when (loop.held); if the disk or the memory is not short, please report it",
+            "its log says when (loop.held); unless it was suspended, or the disk or memory is short, please report it",
             "process-held",
             process,
         )
