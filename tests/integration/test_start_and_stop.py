@@ -1,5 +1,6 @@
 """A home that starts on a machine that is not ready yet, and one whose processes are all told to end at once."""
 
+import errno
 import os
 import shutil
 import signal
@@ -8,9 +9,9 @@ from contextlib import suppress
 from pathlib import Path
 
 import pytest
-from support.homes import Federation, wait_for
+from support.homes import Federation, Home, wait_for
 from support.pools import memory_disk
-from support.poor_machine import unavailable
+from support.poor_machine import check_mounting, unavailable
 
 from collective.catalog import FolderHeadKeeper
 from collective.core.errors import Misconfigured
@@ -234,3 +235,76 @@ def test_a_home_in_memory_is_warned_of_and_can_move(federation: Federation, tmp_
     alice.start()
     alice.ok("get", "/media/film", tmp_path / "got")
     assert not [one for one in alice.status()["findings"] if "volatile" in one["kind"]]
+
+
+@pytest.mark.long
+def test_a_restore_that_replaces_only_the_databases_log(federation: Federation, tmp_path: Path) -> None:
+    """rsync skips a database that has had no checkpoint since the backup."""
+    alice = federation.found("alice")
+    alice.start()
+    log = alice.path / "catalog.db-wal"
+    log.copy(tmp_path / "backup").replace(log)
+    assert alice.ended() != 0
+    assert "was replaced while its coordinator ran" in (alice.path / "coordinator.log").read_text()
+
+
+@pytest.fixture
+def mounted(federation: Federation, tmp_path: Path) -> Home:
+    """A home with the file library/media/film."""
+    check_mounting()
+    alice = federation.found("alice")
+    alice.start()
+    alice.ok("datastore", "create", "/media", "--replicas", "1")
+    alice.ok("put", __file__, "/media/film")
+    (tmp_path / "library").mkdir()
+    alice.ok("mount", tmp_path / "library")
+    return alice
+
+
+def is_refused(path: Path) -> bool:
+    try:
+        with path.open("ab", buffering=0) as file:
+            file.write(b"more")
+            os.fsync(file.fileno())
+    except OSError as error:
+        return error.errno == errno.EIO
+    return False
+
+
+@pytest.mark.long
+def test_a_mount_that_stays_while_its_home_is_moved_refuses_changes(mounted: Home, tmp_path: Path) -> None:
+    film = tmp_path / "library/media/film"
+    mounted.stop()
+    subprocess.run(["cp", "-a", mounted.path, tmp_path / "disk2"], check=True)
+    (tmp_path / "disk2/heads/place").unlink()
+    shutil.rmtree(mounted.path)
+    mounted.path.symlink_to(tmp_path / "disk2")
+    mounted.start()
+    assert is_refused(film)
+    assert is_refused(film.with_name("new"))
+    assert film.read_bytes() == Path(__file__).read_bytes()
+    wait_for(lambda: "mount-stale" in {one["kind"] for one in mounted.status()["findings"]}, "the finding")
+    mounted.ok("umount", tmp_path / "library")
+    mounted.ok("mount", tmp_path / "library")
+    assert not is_refused(film)
+    assert "mount-stale" not in {one["kind"] for one in mounted.status()["findings"]}
+
+
+@pytest.mark.long
+def test_a_mount_whose_journal_was_deleted_refuses_changes(mounted: Home, tmp_path: Path) -> None:
+    film = tmp_path / "library/media/film"
+    assert not is_refused(film)
+    shutil.rmtree(mounted.path / "mounts/journal-1")
+    wait_for(lambda: is_refused(film), "the refusal")
+    assert "journal was deleted" in (mounted.path / "mount.log").read_text()
+
+
+@pytest.mark.long
+def test_umount_names_a_bind_mount(mounted: Home, tmp_path: Path) -> None:
+    (bound := tmp_path / "bound").mkdir()
+    if subprocess.run(["mount", "--bind", tmp_path / "library/media", bound], check=False).returncode:
+        unavailable("this user cannot make bind mounts")
+    try:
+        assert f"{bound} is a bind mount of it" in mounted.ok("umount", "--lazy", tmp_path / "library").err
+    finally:
+        subprocess.run(["umount", "-l", bound], check=True)

@@ -8,10 +8,10 @@ import click
 
 from collective.cli.arguments import NamedPath, current_folder, current_home, typed_options, unsent_lines
 from collective.cli.calls import place_of
-from collective.cli.printing import say, say_lines
-from collective.core.mount_table import real_directory
+from collective.cli.printing import note, say, say_lines
+from collective.core.mount_table import find_mount, real_directory
 from collective.core.sizes import parse_size
-from collective.daemon.mount.mounting import mount_in_background, unmount
+from collective.daemon.mount.mounting import bind_mounts, mount_in_background, unmount
 from collective.daemon.runtime import SystemClock, die_with_parent, logging_failure, run
 from collective.mount import MountSettings
 from collective.mount.journal.directory import check_journal_disk, unreadable_notes
@@ -173,8 +173,12 @@ def recover_orphaned(parent: int) -> None:
 )
 def umount(directory: Path, lazy: bool) -> None:
     """Unmount the library from DIRECTORY. What was written to it and is not sent yet is sent afterwards."""
+    others = bind_mounts(directory)
     unsent = unmount(current_folder(), directory, lazy=lazy)
     say(f"{directory} is unmounted.")
+    for other in filter(find_mount, others):  # one that propagation made has gone too
+        outcome = "keeps its process running" if lazy else "gives errors now"
+        note(f"{other} is a bind mount of it, and {outcome}; take it away: umount {quote(str(other))}")
     for journal in unsent:
         say("Not in the library yet, kept in this home until it is:", err=True)
         say_lines(unsent_lines(journal), err=True)

@@ -6,6 +6,7 @@ import shlex
 import shutil
 from collections.abc import Iterable, Mapping, Sequence
 from pathlib import Path
+from typing import Any
 
 from collective.core.disk_errors import disk_error
 from collective.core.errors import CollectiveError
@@ -39,6 +40,19 @@ def mount_findings(unserved: Mapping[str, int]) -> Iterable[Finding]:
             f"a service restarts it by itself; without one: collective mount {shlex.quote(directory)} with its options."
             " collective logs --process mount says why it ended; if not, look in `dmesg` for a lack of memory",
             "mount-ended",
+            directory,
+        )
+
+
+def stale_mount_findings(records: Iterable[Mapping[str, Any]]) -> Iterable[Finding]:
+    """Of the running mounts with these status records."""
+    for directory in (record["directory"] for record in records if record.get("database_replaced")):
+        yield Finding(
+            "error",
+            f"the mount at {directory} shows an old state and takes no changes: the home was moved, or its database"
+            " replaced, while it ran",
+            f"restart its service; without one: collective umount {shlex.quote(directory)}, and mount again",
+            "mount-stale",
             directory,
         )
 

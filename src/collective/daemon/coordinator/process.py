@@ -26,6 +26,7 @@ from collective.daemon.coordinator.context import CoordinatorSettings, HomeConte
 from collective.daemon.coordinator.health_watch import HealthWatch
 from collective.daemon.coordinator.wiring import CoordinatorServices
 from collective.daemon.dashboard_link import dashboard_token, make_dashboard_token
+from collective.daemon.file_watch import FileWatch, database_files
 from collective.daemon.home import Home
 from collective.daemon.home_folder import EMBEDDED_NODE, HomeFolder
 from collective.daemon.mdns import is_wanted
@@ -250,24 +251,19 @@ async def _watch_home(home: HomeFolder, catalog: Catalog) -> None:
     A deleted database stays usable, but nothing that it takes in is kept when the coordinator ends. One whose sync
     failed accepts nothing until it is opened again.
     """
-    opened = home.database.stat()
-    while True:
+    watch = FileWatch(*database_files(home.database))
+    while not (change := watch.change()):
         await sleep_about(HOME_CHECK_SECONDS)
         catalog.database.check()
-        try:
-            found = home.database.stat()
-        except FileNotFoundError, NotADirectoryError:
-            raise Misconfigured(
-                f"{home.path} was deleted or moved while its coordinator ran",
-                "put the folder back, or a backup of it, and start the coordinator again",
-            ) from None
-        except OSError:
-            continue  # a disk that fails is reported by the code that needs it
-        if not os.path.samestat(found, opened):
-            raise Misconfigured(
-                f"the database in {home.path} was replaced while its coordinator ran",
-                "start the coordinator again; stop it first when you restore a backup",
-            )
+    if not os.path.exists(home.database):
+        raise Misconfigured(
+            f"{home.path} was deleted or moved while its coordinator ran",
+            "put the folder back, or a backup of it, and start the coordinator again",
+        )
+    raise Misconfigured(
+        f"the database in {home.path}, or its log, was {change} while its coordinator ran",
+        "start the coordinator again; stop it first when you restore a backup",
+    )
 
 
 async def _report_refusals(parts: CoordinatorServices) -> None:

@@ -35,6 +35,7 @@ from collective.health.home_findings import (
     mount_findings,
     page_backup_findings,
     separate_bucket_notes,
+    stale_mount_findings,
 )
 from collective.health.node_findings import overflow_notes, tier_findings
 from collective.health.peer_findings import (
@@ -307,6 +308,7 @@ class CoordinatorServices:
                 *overflow_notes(context.catalog.reader, dict(self.storage.overflow.stuck)),
                 *(earlier_version_notes(context.catalog.reader) if lacks_aes() else ()),
                 *mount_findings(context.home.unserved_mounts()),
+                *stale_mount_findings(context.home.read_mounts(in_any_container=True)),
                 *journal_findings(context.home.mounts, unreadable_journals(context.home.mounts)),
                 *home_disk_findings(context.home.path, HOME_WRITES.delay_seconds()),
                 *self._page_backup_findings(),

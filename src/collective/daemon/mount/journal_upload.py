@@ -4,22 +4,24 @@ left."""
 import asyncio
 import contextlib
 import sys
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Callable
 from pathlib import Path
 
 from collective.catalog.commit.adopted_queue import adopted_version
 from collective.chunks.disk import BOOT_ID
 from collective.core.clock import Clock
+from collective.core.errors import Unreachable
 from collective.core.observe import Observer
 from collective.core.rare_events import RareEvents
 from collective.core.unsent_count import LISTED_CHANGES
+from collective.daemon.file_watch import FileWatch, database_files
 from collective.daemon.home import Home
 from collective.daemon.library_client import ReadSide, open_read_side
 from collective.daemon.mount.coordinator_client import CoordinatorClient
 from collective.daemon.runtime import LogObserver
 from collective.daemon.unsent_changes import UnsentRecord, note_damage
 from collective.mount.coordinator_interface import Author
-from collective.mount.journal.directory import JournalFolder, unfinished_journals
+from collective.mount.journal.directory import LOCK, JournalFolder, unfinished_journals
 from collective.mount.journal.journal import Journal
 from collective.mount.journal.space import JournalSettings
 from collective.mount.library_interface import Sources
@@ -27,6 +29,7 @@ from collective.mount.read.reader import ContentReader
 from collective.mount.settings import MountSettings
 from collective.mount.writer import Writer
 
+HOME_CHECK_SECONDS = 0.1
 TELL_SECONDS = 1.0  # how old what is reported of a journal may be
 REPEATED_EVENTS = (  # during an outage, with each retry or for each file
     "fetch.holder_left",
@@ -57,10 +60,28 @@ async def open_writer(
     folder = _journals(home, JournalSettings(bound_bytes=settings.journal_bytes), side.fetcher.observer)
     journal = await folder.open(settings.mountpoint)
     try:
-        async with _writing(side, reader, folder, journal, str(settings.mountpoint)) as opened:
-            yield opened
+        async with _writing(side, reader, folder, journal, str(settings.mountpoint)) as (writer, committer):
+            watch = FileWatch(*database_files(home.database), folder.path / LOCK)
+            writer.write_back.check_home = _home_check(watch, side.fetcher.clock)
+            yield writer, committer
     finally:
         folder.release()
+
+
+def _home_check(watch: FileWatch, clock: Clock) -> Callable[[], None]:
+    """A check for each change of a program; it asks the disk only now and then."""
+    next_at = 0.0
+
+    def check() -> None:
+        nonlocal next_at
+        if (now := clock.monotonic()) >= next_at:
+            if change := watch.change():
+                raise Unreachable(
+                    f"the home's database or this mount's journal was {change}", "unmount, and mount again"
+                )
+            next_at = now + HOME_CHECK_SECONDS
+
+    return check
 
 
 async def recover_journals(home: Home, clock: Clock) -> None:

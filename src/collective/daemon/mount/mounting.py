@@ -13,7 +13,7 @@ from shlex import quote
 
 from collective.core.disk_errors import disk_error
 from collective.core.errors import Misconfigured, NotFound, Unreachable
-from collective.core.mount_table import find_mount, real_directory
+from collective.core.mount_table import MOUNT_TABLE, find_mount, read_mount_table, real_directory
 from collective.core.processes import continue_line, ends_within, is_suspended, process_start
 from collective.daemon.home_folder import HomeFolder
 from collective.daemon.log_files import ERROR_MARK, open_log_file
@@ -111,6 +111,13 @@ def unmount(home: HomeFolder, directory: Path, *, lazy: bool = False) -> list[Un
     for pid in [] if lazy and is_mounted else pids:
         _end_process(pid, waits=is_mounted)
     return [journal for journal in read_unsent(home.mounts) if journal.directory == str(directory) and journal.reason]
+
+
+def bind_mounts(directory: Path) -> list[Path]:
+    """The other folders of this mount namespace that show the library at a directory, or a part of it."""
+    if (own := find_mount(real_directory(directory))) is None:
+        return []
+    return [one.mountpoint for one in read_mount_table(MOUNT_TABLE) if one.device == own.device and one != own]
 
 
 def _processes_of(home: HomeFolder, directory: Path) -> list[int]:

@@ -29,6 +29,7 @@ from collective.core.whole_files import replace_file
 from collective.daemon.certificates import stay_renewed
 from collective.daemon.disk_cache import open_disk_cache
 from collective.daemon.event_loop_monitor import LoopWatch
+from collective.daemon.file_watch import FileWatch, database_files
 from collective.daemon.home import Home
 from collective.daemon.library_client import ReadSide, dial_own_coordinator, open_read_side, stay_connected
 from collective.daemon.mount.coordinator_client import CoordinatorClient
@@ -75,6 +76,7 @@ class _Parts:
     side: ReadSide
     reader: ContentReader
     watch: LoopWatch
+    database_watch: FileWatch
     clock: Clock
     observer: Observer
     writer: Writer | None = None  # None: programs can only read
@@ -140,7 +142,8 @@ async def _open(home: Home, settings: MountSettings, clock: Clock, observer: Obs
         open_source, open_at_once, side.prefetch, partial(_may_read, side), side.provider.ahead.note_opened
     )
     reader = ContentReader(sources, settings, observer)
-    parts = _Parts(home, settings, side, reader, LoopWatch(clock, observer), clock, observer)
+    database_watch = FileWatch(*database_files(home.database))
+    parts = _Parts(home, settings, side, reader, LoopWatch(clock, observer), database_watch, clock, observer)
     if not settings.read_only:
         writer, committer = await stack.enter_async_context(open_writer(home, side, reader, settings))
         parts.writer, parts.committer, parts.pauses = writer, committer, writer.journal.pauses
@@ -343,6 +346,7 @@ def _figures(parts: _Parts) -> dict[str, object]:
         "pending": writer.write_back.unsent_records() if writer is not None else 0,
         "deferred_files": writer.write_back.deferred_count if writer is not None else 0,
         "trouble": parts.merged.trouble() if parts.merged else writer.trouble if writer else "",
+        "database_replaced": bool(parts.database_watch.change()),
         "disk_errors": {**(writer.journal.write_errors if writer else {}), **(cache.read_errors if cache else {})},
         "notify_failures": list(parts.media.failures.copy().values()) if parts.media is not None else [],
         "loop": holds_document(parts.watch.report()),
