@@ -206,3 +206,17 @@ def test_the_journal_of_a_killed_program_waits_for_the_others(alice: Home, tmp_p
         subprocess.run([sys.executable, "-c", KILLED_WRITER, path], check=False)
         assert parts_in_library(alice, tmp_path / "copy") == 12
     assert parts_in_library(alice, tmp_path / "copy") == 14
+
+
+@pytest.mark.long
+def test_a_file_that_is_only_named_like_a_journal_is_sent(alice: Home, tmp_path: Path) -> None:
+    notes, journal = tmp_path / "here/media/notes", tmp_path / "here/media/notes-journal"
+    journal.write_text("1")
+    with notes.open("a"):
+        alice.ok("get", "/media/notes-journal", tmp_path / "first")
+        with journal.open("a") as file:
+            file.write("2")
+        assert alice.ok("get", "/media/notes-journal", "-").out == "12"
+        with journal.open("w"):
+            wait_for(lambda: not alice.ok("get", "/media/notes-journal", "-").out, "the empty file")
+        wait_for(lambda: not alice.status()["mounts"][0]["pending"], "nothing to be left")

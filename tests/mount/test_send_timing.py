@@ -378,6 +378,20 @@ async def test_a_recall_leaves_a_database_and_its_hot_journal_until_the_close(wo
         await until(lambda: world.read(b"books.db").startswith(b"2"))
 
 
+async def test_a_recall_sends_a_log_that_others_have_seen_with_its_database(world: World) -> None:
+    async with mounted(world, may_defer=True) as mount:
+        number, log = mount.create(b"books.db"), mount.create(b"books.db-wal")
+        for one in (number, log):
+            await mount.write(one, 0, b"1" * 9000)
+        await mount.replay.wait()
+        mount.opened(number)
+        mount.file(log).sqlite_journal = SqliteJournal(world.ino(number), is_log=True)
+        await mount.write(log, 0, MAGIC_NUMBERS[1])
+        await mount.write(number, 0, b"2")
+        await mount.replay.settle(mount.file(log).store_id, log)
+        assert (world.read(b"books.db")[:1], world.read(b"books.db-wal")[:4]) == (b"2", MAGIC_NUMBERS[1])
+
+
 def test_a_small_file_that_is_overwritten_without_a_pause_is_no_stream() -> None:
     program = Program(1000)
     for now in range(60):

@@ -587,7 +587,9 @@ class WriteBack:
             async with asyncio.timeout(CONTENT_SECONDS):
                 while (file := self.dirty.find(store_id, inode)) is not None and not self._is_removed(file):
                     journal = self._transaction_journal(file) or file  # a database and its journal stay together
-                    if journal.is_needed_by_open_database:
+                    if journal.is_published_log:  # a reader elsewhere is about to remove it, and must find it changed
+                        self._ask_with_database(journal, last=True)
+                    elif journal.is_needed_by_open_database:
                         file.missed_recall = True
                         return
                     self._flusher.ask(file, last=True)
@@ -729,7 +731,8 @@ class WriteBack:
         """Flush idle files and end overdue holds; now and then repair, sync and compact the journal."""
         self.journal.space.node_reserve_bytes = self._committer.space().reserve_bytes
         self.drop_removed()
-        unsent = [file for file in self.dirty if file.records]
+        # a journal that was sent while it was open gets no final flush at its close
+        unsent = [file for file in self.dirty if file.records or (file.sqlite_journal and not file.writers)]
         open_files = sum(1 for file in unsent if file.writers)
         for file in unsent:
             if self._flusher.is_under_way(file.ino) or not self._timing.is_due_at_tick(file, now, open_files):
@@ -766,9 +769,13 @@ class WriteBack:
             if file.unowned:
                 self.journal.settle(file.take_overwritten())
             elif len(file.records) >= least_records and not self._flusher.is_under_way(file.ino):
-                if file.sqlite_journal and (database := self.dirty.get(file.sqlite_journal.database_ino)):
-                    self._flusher.ask(database)
-                self._flusher.ask(file)
+                self._ask_with_database(file, last=False)
+
+    def _ask_with_database(self, file: DirtyFile, *, last: bool) -> None:
+        """Ask for a flush of a file; if that is a journal or log, of its database first."""
+        if file.sqlite_journal and (database := self.dirty.get(file.sqlite_journal.database_ino)):
+            self._flusher.ask(database, last=last)
+        self._flusher.ask(file, last=last)
 
     def _queued_count(self) -> int:
         return sum(map(len, self._queues.values()))

@@ -18,7 +18,7 @@ class SqliteJournal:
 
     database_ino: int  # 0: there is no such file
     is_log: bool
-    is_hot: bool = True  # a reader would apply it; assumed until its beginning is written
+    is_hot: bool = False  # its beginning was written here, and a reader would apply it
 
     def wrote(self, offset: int, data: bytes | memoryview) -> None:
         """A journal begins with zeros until the database is changed, and in PERSIST mode after the commit."""
