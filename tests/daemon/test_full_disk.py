@@ -19,6 +19,7 @@ from support.unreadable import unreadable
 
 from collective.core.observe import SILENT
 from collective.daemon.event_loop_monitor import LoopWatch
+from collective.daemon.file_watch import FileWatch
 from collective.daemon.home import Home
 from collective.daemon.mount import process
 from collective.daemon.runtime import LogObserver
@@ -83,9 +84,8 @@ async def test_a_mount_goes_on_when_its_figures_cannot_be_kept(tmp_path: Path, m
     side = SimpleNamespace(fetcher=SimpleNamespace(bytes_by_member=bytes_by_member, cache=None), data_paths=dict)
     clock = ManualClock()
     reader = cast(Any, SimpleNamespace(statistics=ReadStatistics()))
-    parts = process._Parts(
-        Home(tmp_path), MountSettings(tmp_path), cast(Any, side), reader, LoopWatch(clock, SILENT), clock, SILENT
-    )
+    watches = LoopWatch(clock, SILENT), FileWatch()
+    parts = process._Parts(Home(tmp_path), MountSettings(tmp_path), cast(Any, side), reader, *watches, clock, SILENT)
     keeping = asyncio.create_task(process._write_statistics(parts, record))
     waiting = asyncio.create_task(again.wait())
     await asyncio.wait({keeping, waiting}, return_when=asyncio.FIRST_COMPLETED)
@@ -113,6 +113,7 @@ async def test_an_idle_mount_writes_its_figures_for_long_delays_alone(
         writer=None,
         media=None,
         merged=None,
+        database_watch=FileWatch(),
         watch=SimpleNamespace(report=lambda: holds.report(clock.monotonic())),
         pauses=SimpleNamespace(next=minutes_later),
     )
