@@ -410,6 +410,7 @@ def test_a_journal_over_an_older_database_loses_nothing(alice: Home, tmp_path: P
     (top / "afterwards").write_bytes(b"afterwards")
     wait_for(lambda: "afterwards" in alice.ok("ls", "/media").out.split(), "new files to be made")
     assert not [name for name in os.listdir(top) if name.startswith("afterwards (")]
+    wait_for(lambda: "mount-stale" in {one["kind"] for one in alice.status()["findings"]}, "the finding")
 
 
 @pytest.mark.long

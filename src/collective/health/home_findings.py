@@ -49,8 +49,7 @@ def stale_mount_findings(records: Iterable[Mapping[str, Any]]) -> Iterable[Findi
     for directory in (record["directory"] for record in records if record.get("database_replaced")):
         yield Finding(
             "error",
-            f"the mount at {directory} shows an old state and takes no changes: the home was moved, or its database"
-            " replaced, while it ran",
+            f"the mount at {directory} shows an old state: the home was moved, or its database replaced, while it ran",
             f"restart its service; without one: collective umount {shlex.quote(directory)}, and mount again",
             "mount-stale",
             directory,

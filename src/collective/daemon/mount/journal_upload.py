@@ -14,7 +14,7 @@ from collective.core.errors import Unreachable
 from collective.core.observe import Observer
 from collective.core.rare_events import RareEvents
 from collective.core.unsent_count import LISTED_CHANGES
-from collective.daemon.file_watch import FileWatch, database_files
+from collective.daemon.file_watch import FileWatch
 from collective.daemon.home import Home
 from collective.daemon.library_client import ReadSide, open_read_side
 from collective.daemon.mount.coordinator_client import CoordinatorClient
@@ -29,7 +29,7 @@ from collective.mount.read.reader import ContentReader
 from collective.mount.settings import MountSettings
 from collective.mount.writer import Writer
 
-HOME_CHECK_SECONDS = 0.1
+JOURNAL_CHECK_SECONDS = 0.1
 TELL_SECONDS = 1.0  # how old what is reported of a journal may be
 REPEATED_EVENTS = (  # during an outage, with each retry or for each file
     "fetch.holder_left",
@@ -61,25 +61,22 @@ async def open_writer(
     journal = await folder.open(settings.mountpoint)
     try:
         async with _writing(side, reader, folder, journal, str(settings.mountpoint)) as (writer, committer):
-            watch = FileWatch(*database_files(home.database), folder.path / LOCK)
-            writer.write_back.check_home = _home_check(watch, side.fetcher.clock)
+            writer.write_back.check_journal = _journal_check(folder.path, side.fetcher.clock)
             yield writer, committer
     finally:
         folder.release()
 
 
-def _home_check(watch: FileWatch, clock: Clock) -> Callable[[], None]:
+def _journal_check(journal: Path, clock: Clock) -> Callable[[], None]:
     """A check for each change of a program; it asks the disk only now and then."""
-    next_at = 0.0
+    watch, next_at = FileWatch(journal / LOCK), 0.0
 
     def check() -> None:
         nonlocal next_at
         if (now := clock.monotonic()) >= next_at:
             if change := watch.change():
-                raise Unreachable(
-                    f"the home's database or this mount's journal was {change}", "unmount, and mount again"
-                )
-            next_at = now + HOME_CHECK_SECONDS
+                raise Unreachable(f"this mount's journal was {change}: {journal}", "unmount, and mount again")
+            next_at = now + JOURNAL_CHECK_SECONDS
 
     return check
 

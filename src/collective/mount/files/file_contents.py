@@ -300,7 +300,7 @@ class FileContents:
         """fsync: survives power loss, and holds the level its DataStore asks for. Raises: Full, …"""
         self.write_back.synced(ino)
         await self._journal.sync()
-        self.write_back.check_home()
+        self.write_back.check_journal()
         self.write_back.raise_problem(ino)
         try:
             node = self._view.get(ino)

@@ -78,8 +78,8 @@ class WriteBack:
     _may_defer: Callable[[bytes], bool]  # whether a DataStore's changes may stay in the journal for long
     _journal_of: Callable[[int], DirtyFile | None]  # finds the unsent rollback journal or log of a database
     _library: Reader
-    check_home: Callable[[], None] = lambda: None
-    """Raises: Unreachable when a new change would be lost or stay unseen, because the home was moved or replaced."""
+    check_journal: Callable[[], None] = lambda: None
+    """Raises: Unreachable when the journal is no longer at its path, so that no later process would find a change."""
 
     def __post_init__(self) -> None:
         self._pace = UploadPacer(self._needs_space)
@@ -186,7 +186,7 @@ class WriteBack:
         name. `in_doubt`: the owner may have committed the operation, and ignores whatever else comes under its id.
         Setting a dirty file's mtime overrides the time of its earlier writes. Raises: Full, Unreachable (the disk);
         nothing has changed then."""
-        self.check_home()
+        self.check_journal()
         if self._closing:
             self._flush_closing()
         seq = self.journal.append_operation(store_id, operation, of_directory=of_directory, in_doubt=in_doubt)
@@ -229,7 +229,7 @@ class WriteBack:
         if not data:
             return
         if not is_mapped:
-            self.check_home()
+            self.check_journal()
         self._pace.wrote(len(data))
         file.busy += 1
         seq = 0
@@ -270,7 +270,7 @@ class WriteBack:
 
     def truncate(self, file: DirtyFile, size_bytes: int, time_ns: int) -> None:
         """A new size, in the journal when this returns. Raises: Full, Unreachable (the disk)."""
-        self.check_home()
+        self.check_journal()
         seq = 0
         try:
             self._flusher.need_base(file)
