@@ -299,12 +299,26 @@ def test_a_mount_whose_journal_was_deleted_refuses_changes(mounted: Home, tmp_pa
     assert "journal was deleted" in (mounted.path / "mount.log").read_text()
 
 
+def bind(source: Path, target: Path) -> None:
+    target.mkdir()
+    if subprocess.run(["mount", "--bind", source, target], check=False).returncode:
+        unavailable("this user cannot make bind mounts")
+
+
 @pytest.mark.long
 def test_umount_names_a_bind_mount(mounted: Home, tmp_path: Path) -> None:
-    (bound := tmp_path / "bound").mkdir()
-    if subprocess.run(["mount", "--bind", tmp_path / "library/media", bound], check=False).returncode:
-        unavailable("this user cannot make bind mounts")
+    bind(tmp_path / "library/media", bound := tmp_path / "bound")
     try:
         assert f"{bound} is a bind mount of it" in mounted.ok("umount", "--lazy", tmp_path / "library").err
     finally:
         subprocess.run(["umount", "-l", bound], check=True)
+
+
+@pytest.mark.long
+def test_umount_of_a_bind_mount_leaves_the_original_alone(mounted: Home, tmp_path: Path) -> None:
+    bind(tmp_path / "library/media", bound := tmp_path / "bound")
+    try:
+        assert "bind mount" not in mounted.ok("umount", bound).err
+    finally:
+        subprocess.run(["umount", "-l", bound], capture_output=True, check=False)
+    assert (tmp_path / "library/media/film").read_bytes() == Path(__file__).read_bytes()

@@ -173,7 +173,7 @@ def recover_orphaned(parent: int) -> None:
 )
 def umount(directory: Path, lazy: bool) -> None:
     """Unmount the library from DIRECTORY. What was written to it and is not sent yet is sent afterwards."""
-    others = bind_mounts(directory)
+    others = bind_mounts(current_folder(), directory)
     unsent = unmount(current_folder(), directory, lazy=lazy)
     say(f"{directory} is unmounted.")
     for other in filter(find_mount, others):  # one that propagation made has gone too

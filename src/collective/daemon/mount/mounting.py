@@ -113,9 +113,11 @@ def unmount(home: HomeFolder, directory: Path, *, lazy: bool = False) -> list[Un
     return [journal for journal in read_unsent(home.mounts) if journal.directory == str(directory) and journal.reason]
 
 
-def bind_mounts(directory: Path) -> list[Path]:
-    """The other folders of this mount namespace that show the library at a directory, or a part of it."""
-    if (own := find_mount(real_directory(directory))) is None:
+def bind_mounts(home: HomeFolder, directory: Path) -> list[Path]:
+    """The other folders of this mount namespace that show the library at a directory, or a part of it. Empty if no
+    process of the home has mounted it there: the directory may be a bind mount itself."""
+    directory = real_directory(directory)
+    if (own := find_mount(directory)) is None or not _processes_of(home, directory):
         return []
     return [one.mountpoint for one in read_mount_table(MOUNT_TABLE) if one.device == own.device and one != own]
 
