@@ -56,7 +56,7 @@ class LogFile:
 
 
 def _is_at(path: Path, opened: os.stat_result) -> bool:
-    """True also where its folder is gone, or cannot be asked: no other log could be opened."""
+    """Whether the open log is the file at its path; True also without that folder, since no other could be opened."""
     try:
         return os.path.samestat(path.stat(), opened)
     except OSError:

@@ -29,7 +29,7 @@ from collective.mount.files.handles import OpenInode
 from collective.mount.writeback.dirty_files import Base, DirtyFile, base_size
 from collective.mount.writeback.extents import Piece
 from collective.mount.writeback.pipeline import WriteBack
-from collective.mount.writeback.sqlite_journal import JOURNAL_SUFFIXES, LOG_SUFFIX, SqliteJournal
+from collective.mount.writeback.sqlite_journal import JOURNAL_SUFFIXES, LOG_SUFFIX, SHARED_MEMORY_SUFFIX, SqliteJournal
 from collective.mount.writeback.storage_need import ChangedChunks
 
 LEVEL_SECONDS = 10.0
@@ -39,9 +39,6 @@ with the local copy."""
 LEASE_SECONDS = 12.0  # longer than a holder may take to send what it has
 LARGE_BYTES = 1 << 38  # smaller files are within every limit
 REWRITE_SHARE = 2  # a rewritten document may have grown: require space for this multiple of its old size
-SHARED_MEMORY = b"-shm"
-"""The suffix of the memory that programs of one machine share to read a database in WAL mode. It is useless elsewhere
-or later, so it is never sent. Source: the WAL-index in SQLite's walformat.html."""
 BLOCK_BYTES = 4096  # the file system's, as `df` tells it
 
 
@@ -279,9 +276,9 @@ class FileContents:
 
     def _is_shared_memory(self, folder_ino: int, name: bytes) -> bool:
         """Whether a name belongs to a database that is open here. Other files may end so too: `libxcb-shm`."""
-        if name.endswith(SHARED_MEMORY):
+        if name.endswith(SHARED_MEMORY_SUFFIX):
             with suppress(NotFound):
-                return self._view.lookup(folder_ino, name.removesuffix(SHARED_MEMORY)).ino in self.open_inodes
+                return self._view.lookup(folder_ino, name.removesuffix(SHARED_MEMORY_SUFFIX)).ino in self.open_inodes
         return False
 
     def _base(self, node: Node) -> Base:

@@ -23,12 +23,12 @@ from collective.mount.files.looked_up_again import LookedUpAgain
 from collective.mount.files.open_files import OpenedFile, OpenFiles
 from collective.mount.files.prefetch import has_chunks
 from collective.mount.library_interface import Names, Space
+from collective.mount.writeback.sqlite_journal import SHARED_MEMORY_SUFFIX, SIDECAR_SUFFIXES
 
 INVALIDATION_ROUNDS = 3  # for one open: a file may change all the time
 MAXIMUM_LOOKS = 10  # for a file that others replace again and again
 CHANGING_FLAGS = os.O_WRONLY | os.O_RDWR | os.O_TRUNC
 SET_IDS = stat.S_ISUID | stat.S_ISGID
-DATABASE_LOGS = (b"-journal", b"-wal", b"-shm")
 XATTR_FAMILIES = (b"user.", b"trusted.")
 """Attributes that programs keep; `security.` and `system.` (ACLs) mean something to one machine's kernel only."""
 AFTER_ALL_NAMES = b"\xff" * MAX_NAME_BYTES  # a listing from there on has no unsent removals to pass
@@ -166,7 +166,7 @@ class FileSystem:
         return self._added_name(parent_ino, name, await self._changing().link(ino, parent_ino, name))
 
     async def unlink(self, parent_ino: int, name: bytes) -> None:
-        if name.endswith(DATABASE_LOGS) and self._may_be_used_elsewhere(parent_ino, name):
+        if name.endswith(SIDECAR_SUFFIXES) and self._may_be_used_elsewhere(parent_ino, name):
             raise OSError(errno.EBUSY, "a program at another mount may use it")
         removed = await self._changing().remove(parent_ino, name, of_directory=False)
         self._removed_name((parent_ino, name), removed.ino)
@@ -181,7 +181,7 @@ class FileSystem:
             database = self._view.lookup(parent_ino, name.rpartition(b"-")[0])
         except CollectiveError:
             return False
-        has_content = log.size_bytes > 0 and not name.endswith(b"-shm")
+        has_content = log.size_bytes > 0 and not name.endswith(SHARED_MEMORY_SUFFIX)
         is_ours = has_content or log.ino in self._logs_made_here
         self._logs_made_here.discard(log.ino)
         return not is_ours and self._files.is_locked(database.ino)
@@ -401,7 +401,7 @@ class FileSystem:
             # Not `open`, which may have the kernel forget the name: for that it waits until this request is answered.
             opened = await self._open(node.ino, flags, node, by_root=not new.uid)
             return opened, self.getattr(node.ino)  # as it is after a truncation
-        if name.endswith(DATABASE_LOGS):
+        if name.endswith(SIDECAR_SUFFIXES):
             self._logs_made_here.add(node.ino)
         if not node.link_count and self._changing().is_placeholder(node.ino):
             flags = os.O_RDONLY

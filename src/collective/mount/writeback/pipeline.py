@@ -79,7 +79,7 @@ class WriteBack:
     _journal_of: Callable[[int], DirtyFile | None]  # finds the unsent rollback journal or log of a database
     _library: Reader
     check_journal: Callable[[], None] = lambda: None
-    """Raises: Unreachable when the journal is no longer at its path, so that no later process would find a change."""
+    """Raises: Unreachable if the journal was deleted, moved or replaced: no later process would find a change."""
 
     def __post_init__(self) -> None:
         self._pace = UploadPacer(self._needs_space)
