@@ -248,6 +248,18 @@ def test_a_restore_that_replaces_only_the_databases_log(federation: Federation, 
     assert "was replaced while its coordinator ran" in (alice.path / "coordinator.log").read_text()
 
 
+@pytest.mark.long
+@pytest.mark.parametrize("name", ["lock", "control.sock"])
+def test_a_coordinator_ends_when_its_lock_or_socket_is_deleted(federation: Federation, name: str) -> None:
+    alice = federation.found("alice")
+    alice.start()
+    (alice.path / name).unlink()
+    assert alice.ended() != 0
+    assert "neither file needs to be deleted" in (alice.path / "coordinator.log").read_text()
+    alice.start()
+    alice.ok("datastore", "create", "/media")
+
+
 @pytest.fixture
 def mounted(federation: Federation, tmp_path: Path) -> Home:
     """A home with the file library/media/film."""

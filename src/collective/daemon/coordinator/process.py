@@ -249,10 +249,11 @@ async def _watch_home(home: HomeFolder, catalog: Catalog) -> None:
     """End the coordinator when its home is deleted, moved or replaced, or its disk fails. Raises: Misconfigured.
 
     A deleted database stays usable, but nothing that it takes in is kept when the coordinator ends. One whose sync
-    failed accepts nothing until it is opened again.
+    failed accepts nothing until it is opened again. Without the lock a second process could write the home's feeds,
+    and without the socket no command or mount reaches this one.
     """
-    watch = FileWatch(*database_files(home.database))
-    while not (change := watch.change()):
+    database, lock_and_socket = FileWatch(*database_files(home.database)), FileWatch(home.lock, home.socket)
+    while not (database.change() or lock_and_socket.change()):
         await sleep_about(HOME_CHECK_SECONDS)
         catalog.database.check()
     if not os.path.exists(home.database):
@@ -260,9 +261,14 @@ async def _watch_home(home: HomeFolder, catalog: Catalog) -> None:
             f"{home.path} was deleted or moved while its coordinator ran",
             "put the folder back, or a backup of it, and start the coordinator again",
         )
+    if change := database.change():
+        raise Misconfigured(
+            f"the database in {home.path}, or its log, was {change} while its coordinator ran",
+            "start the coordinator again; stop it first when you restore a backup",
+        )
     raise Misconfigured(
-        f"the database in {home.path}, or its log, was {change} while its coordinator ran",
-        "start the coordinator again; stop it first when you restore a backup",
+        f"{home.lock} or {home.socket.name} beside it was deleted or replaced while the coordinator ran",
+        "start the coordinator again; neither file needs to be deleted, not even after a crash",
     )
 
 
