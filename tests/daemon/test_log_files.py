@@ -51,6 +51,25 @@ def test_a_log_that_was_removed_or_rotated_is_begun_again(tmp_path: Path, comman
     assert "node.started" in line
 
 
+def test_the_first_event_after_a_rotation_is_in_the_new_log(tmp_path: Path) -> None:
+    """logrotate compresses and deletes the old one, which is the stderr of a mount in the background."""
+    with (tmp_path / "mount.log").open("a") as stderr:
+        observer = LogObserver(stderr, kept=tmp_path / "mount.log")
+        (tmp_path / "mount.log").unlink()
+        observer.info("mount.ready")
+    assert "mount.ready" in (tmp_path / "mount.log").read_text()
+
+
+def test_the_old_log_is_filled_up_when_no_new_one_opens(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(log_files, "MOST_BYTES", 2000)
+    observer = LogObserver(io.StringIO(), kept=tmp_path / "node.log")
+    old = (tmp_path / "node.log").rename(tmp_path / "old")
+    (tmp_path / "node.log").symlink_to("missing/node.log")
+    for _ in range(100):
+        observer.info("node.started")
+    assert 2000 < old.stat().st_size < 2100
+
+
 def test_since_says_when_it_leaves_events_out(tmp_path: Path) -> None:
     observer = LogObserver(io.StringIO(), kept=tmp_path / "node.log")
     for _ in range(3):

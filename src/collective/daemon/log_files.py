@@ -43,24 +43,27 @@ class LogFile:
                 self._descriptor = os.dup(file.fileno())
 
     def write(self, line: str) -> None:
-        """A full disk loses lines and nothing else."""
+        """Call it before the line goes to stderr, which may be rotated here. A full disk loses lines and nothing else.
+        If no new log can be opened, the old one is filled up."""
         with self._lock, contextlib.suppress(OSError):
             opened = os.fstat(self._descriptor)
             if opened.st_size > MOST_BYTES or not _is_at(self._path, opened):  # deleted, or renamed by logrotate
                 rotate_log(self._path)  # unless another process of the same log just did
-                with open_log_file(self._path) as fresh:
-                    os.dup2(fresh.fileno(), self._descriptor, inheritable=self._is_stderr)
+                try:
+                    with open_log_file(self._path) as fresh:
+                        os.dup2(fresh.fileno(), self._descriptor, inheritable=self._is_stderr)
+                except OSError:
+                    if opened.st_size > MOST_BYTES:
+                        return
             if not self._is_stderr:
                 start = b"\n" if _ends_mid_line(self._path) else b""
                 os.write(self._descriptor, start + line.encode(errors="replace") + b"\n")
 
 
 def _is_at(path: Path, opened: os.stat_result) -> bool:
-    """Whether the open log is the file at its path; True also without that folder, since no other could be opened."""
-    try:
+    with contextlib.suppress(OSError):
         return os.path.samestat(path.stat(), opened)
-    except OSError:
-        return not os.path.isdir(path.parent)
+    return False
 
 
 def _ends_mid_line(path: Path) -> bool:

@@ -66,13 +66,13 @@ class LogObserver(Observer):
         LOG_WRITES.write(lambda: self._write(text, name, severity, fields))
 
     def _write(self, text: str, name: str, severity: Severity, fields: dict[str, Field]) -> None:
+        if self._kept is not None:
+            self._kept.write(text)
         with contextlib.suppress(OSError):  # a full disk loses lines and nothing else
             if not self._for_people:
                 print(f"{text}\n", end="", file=self._stream, flush=True)  # one write: threads and children share it
             elif severity in ("warning", "error"):
                 print(f"{severity}: {printable(LogLine('', '', name, fields).text)}", file=self._stream, flush=True)
-        if self._kept is not None:
-            self._kept.write(text)
 
 
 @contextlib.contextmanager
