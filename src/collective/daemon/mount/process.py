@@ -310,7 +310,7 @@ async def _write_statistics(parts: _Parts, record: Path) -> None:
     while True:
         is_idle = unchanged_looks >= IDLE_LOOKS and not (parts.writer and parts.writer.journal.unsettled_count)
         await parts.pauses.next(STATISTICS_SECONDS, idle=is_idle)
-        figures = _figures(parts)
+        figures = _figures(parts, await asyncio.to_thread(parts.database_watch.change))  # its disk may hang
         is_unchanged = all(written.get(name) == value for name, value in figures.items() if name != "loop")
         unchanged_looks = unchanged_looks + 1 if is_unchanged else 0
         # delays below the bound differ in every minute: no reason to write to an SD card or wake a disk
@@ -323,7 +323,7 @@ async def _write_statistics(parts: _Parts, record: Path) -> None:
             written, held = figures, now_held
 
 
-def _figures(parts: _Parts) -> dict[str, object]:
+def _figures(parts: _Parts, database_change: str = "") -> dict[str, object]:
     settings, cache, writer = parts.settings, parts.side.fetcher.cache, parts.writer
     return {
         "directory": str(settings.mountpoint),
@@ -346,7 +346,7 @@ def _figures(parts: _Parts) -> dict[str, object]:
         "pending": writer.write_back.unsent_records() if writer is not None else 0,
         "deferred_files": writer.write_back.deferred_count if writer is not None else 0,
         "trouble": parts.merged.trouble() if parts.merged else writer.trouble if writer else "",
-        "database_replaced": bool(parts.database_watch.change()),
+        "database_replaced": bool(database_change),
         "disk_errors": {**(writer.journal.write_errors if writer else {}), **(cache.read_errors if cache else {})},
         "notify_failures": list(parts.media.failures.copy().values()) if parts.media is not None else [],
         "loop": holds_document(parts.watch.report()),
