@@ -1,5 +1,6 @@
 """SQLite databases that a program fills at one home, while others read them all the time at another."""
 
+import os
 import shutil
 import sqlite3
 import subprocess
@@ -199,6 +200,27 @@ def test_the_log_of_a_killed_program_does_not_stay_beside_later_contents(
 
 
 @pytest.mark.long
+def test_a_reader_at_another_mount_does_not_remove_a_log_in_use(alice: Home, tmp_path: Path) -> None:
+    """The library has the log of a killed program; the reader applies it, and tries to remove it at its close."""
+    (tmp_path / "there").mkdir()
+    alice.ok("mount", tmp_path / "there")
+    make_database(path := tmp_path / "here/media/x.db", "wal")
+    with closing(sqlite3.connect(path)) as database:
+        add_part(database)
+    subprocess.run(
+        [sys.executable, "-c", KILLED_WRITER.replace("os.kill", "database.commit(); os.kill"), path], check=False
+    )
+    assert parts_in_library(alice, tmp_path / "copy") == 1
+    with closing(sqlite3.connect(path)) as database:
+        add_part(database)
+        look(tmp_path / "there/media/x.db")
+        alice.run("ls", "/media")  # waits for the other mount's changes
+        assert "x.db-wal" in alice.ok("ls", "/media").out
+        add_part(database)
+    assert look(path) == 3
+
+
+@pytest.mark.long
 def test_the_journal_of_a_killed_program_waits_for_the_others(alice: Home, tmp_path: Path) -> None:
     make_database(path := tmp_path / "here/media/x.db", "delete")
     defer(alice, path)
@@ -220,3 +242,7 @@ def test_a_file_that_is_only_named_like_a_journal_is_sent(alice: Home, tmp_path:
         with journal.open("w"):
             wait_for(lambda: not alice.ok("get", "/media/notes-journal", "-").out, "the empty file")
         wait_for(lambda: not alice.status()["mounts"][0]["pending"], "nothing to be left")
+    with (tmp_path / "here/media/app-journal").open("wb", buffering=0) as file:  # no file is called "app"
+        file.write(b"line")
+        os.fsync(file.fileno())
+        wait_for(lambda: alice.run("get", "/media/app-journal", "-").out == "line", "the open file")

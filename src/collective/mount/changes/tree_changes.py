@@ -34,6 +34,7 @@ from collective.mount.changes.trash_places import COPY_REFUSED, Contents, TrashP
 from collective.mount.changes.view import TreeView
 from collective.mount.coordinator_interface import Author
 from collective.mount.writeback.pipeline import WriteBack
+from collective.mount.writeback.sqlite_journal import LOG_SUFFIX
 from collective.wire import feed_pb2
 
 MAXIMUM_TARGET_BYTES = 4095
@@ -209,7 +210,8 @@ class TreeChanges:
             now = self._wall_ns()
             unlink = feed_pb2.Unlink(parent=parent.number, name=name, inode=removed.number, mtime_nanoseconds=now)
             operation = self._author.operation(now, unlink=unlink)
-            self._add_precondition(store, removed, operation)
+            # an SQLite reader removes a log that it has applied, unaware of a writer at another mount
+            self._add_precondition(store, removed, operation, may_be_late=name.endswith(LOG_SUFFIX))
             return operation, of_directory
 
         await self._save_deferred(parent_ino, name)

@@ -267,12 +267,11 @@ class FileContents:
         return file
 
     def _as_sqlite_journal(self, folder_ino: int, name: bytes) -> SqliteJournal | None:
-        if not name.endswith(JOURNAL_SUFFIXES):
-            return None
-        journal = SqliteJournal(0, is_log=name.endswith(LOG_SUFFIX))
-        with suppress(NotFound, Refused):
-            journal.database_ino = self._view.lookup(folder_ino, name.rpartition(b"-")[0]).ino
-        return journal
+        if name.endswith(JOURNAL_SUFFIXES):
+            with suppress(NotFound, Refused):
+                database = self._view.lookup(folder_ino, name.rpartition(b"-")[0])
+                return SqliteJournal(database.ino, is_log=name.endswith(LOG_SUFFIX))
+        return None
 
     def _is_shared_memory(self, folder_ino: int, name: bytes) -> bool:
         """Whether a name belongs to a database that is open here. Other files may end so too: `libxcb-shm`."""

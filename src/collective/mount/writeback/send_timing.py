@@ -153,7 +153,7 @@ class SendTiming:
         """As `is_due`, of a file that may be open: also whether writing has paused, or went on for too long.
         `open_files`: how many have a writer and unsent changes."""
         if file.sqlite_journal is not None:
-            if file.sqlite_journal.database_ino and file.grown_bytes and not file.size_bytes:
+            if file.grown_bytes and not file.size_bytes:
                 return True  # others would apply what the library has of it to a later content of its database
             return not (file.writers or file.is_needed_by_open_database) and now >= file.touched + LEFT_SECONDS
         is_large = file.size_bytes > STREAM_BYTES and file.extents.size_bytes >= LEAST_BYTES

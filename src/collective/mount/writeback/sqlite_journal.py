@@ -19,9 +19,9 @@ MAGIC_NUMBERS = (b"\xd9\xd5\x05\xf9", b"\x37\x7f\x06\x82", b"\x37\x7f\x06\x83") 
 
 @dataclass(slots=True)
 class SqliteJournal:
-    """What is known of a changed file whose name ends like that of a journal or log."""
+    """What is known of a changed file that is named like the journal or log of another file."""
 
-    database_ino: int  # 0: there is no such file
+    database_ino: int
     is_log: bool
     is_hot: bool = False  # its beginning was written here, and a reader would apply it
 
