@@ -1,11 +1,14 @@
-"""What a home's user is told after somebody ran its coordinator with sudo."""
+"""A home whose user is not root, and what that user is told after somebody ran a command there with sudo."""
 
 import os
+import stat
+import subprocess
 from dataclasses import replace
 from pathlib import Path
 
 import pytest
-from support.homes import Federation, wait_for
+from support.homes import Federation, Home, wait_for
+from support.poor_machine import check_mounting
 
 AS_USER = ["setpriv", "--bounding-set", "-dac_override,-dac_read_search,-fowner"]
 pytestmark = [pytest.mark.long, pytest.mark.skipif(os.geteuid() != 0, reason="only root can give a file away")]
@@ -61,3 +64,76 @@ def test_a_segment_of_another_user_in_the_own_journal_is_named(federation: Feder
     alice.start()
     assert "a mount's journal belongs to another user" in alice.ok("status").out
     assert "is not known" in alice.ok("pending").out
+
+
+def test_a_file_whose_chunks_may_not_be_read_is_not_called_damaged(federation: Federation, tmp_path: Path) -> None:
+    alice = federation.found("alice", prefix=AS_USER)
+    alice.start()
+    (tmp_path / "film").write_bytes(os.urandom(300_000))
+    alice.ok("datastore", "create", "/media", "--replicas", "1")
+    alice.ok("put", tmp_path / "film", "/media/film")
+    (chunk,) = alice.path.glob("storage/chunks/*/*")
+    os.chown(chunk, 1234, 1234)
+    assert "its chunks may be intact" in alice.run("get", "/media/film", tmp_path / "back").err
+
+
+@pytest.fixture
+def alice(federation: Federation) -> Home:
+    check_mounting()
+    home = federation.found("alice", prefix=AS_USER)
+    home.ok("datastore", "create", "/media", "--replicas", "1")
+    home.start()
+    return home
+
+
+def test_rsync_sets_modes_in_a_mount_that_shows_one_owner(alice: Home, tmp_path: Path) -> None:
+    """It skips the chmod of a file whose group it could not set."""
+    (tmp_path / "source").mkdir()
+    (film := tmp_path / "source/film").write_text("film")
+    film.chmod(0o664)
+    os.chown(film, 4100, 4200)
+    replace(alice, prefix=[]).ok("mount", "--uid", "1000", "--gid", "1000", tmp_path / "fixed")
+    alice.ok("mount", tmp_path / "stored")
+    changed = []
+    for _ in range(2):
+        subprocess.run(["rsync", "-a", film, tmp_path / "fixed/media"], check=True)
+        shown = (tmp_path / "fixed/media/film").stat()
+        assert (shown.st_uid, shown.st_gid, stat.S_IMODE(shown.st_mode)) == (1000, 1000, 0o664)
+        changed.append(shown.st_ctime_ns)
+    assert changed[0] == changed[1], "the second run stores nothing"
+    os.chown(tmp_path / "fixed/media/film", 1000, 1000)
+    alice.ok("ls", "/media")
+    stored = tmp_path / "stored/media/film"
+    wait_for(lambda: stored.exists() and (stored.stat().st_uid, stored.stat().st_gid) == (4100, 4200), "the owner")
+
+
+def test_a_mount_by_root_leaves_journals_that_the_homes_user_can_open(federation: Federation, tmp_path: Path) -> None:
+    check_mounting()
+    alice = federation.found("alice")
+    os.chown(alice.path, 1234, 1234)
+    (tmp_path / "full/file").mkdir(parents=True)
+    assert "is not empty" in alice.run("mount", tmp_path / "full").err
+    made = [alice.path / name for name in ("mounts", "mounts/journal-1", "mounts/journal-1/lock")]
+    assert [path.stat().st_uid for path in made] == [1234] * 3
+
+
+def test_a_journal_of_another_user_hinders_no_mount(alice: Home, tmp_path: Path) -> None:
+    (journal := alice.path / "mounts/journal-1").mkdir(0o700, parents=True)
+    os.chown(journal, 1234, 1234)
+    alice.ok("mount", tmp_path / "library")
+    (tmp_path / "library/media/film").write_text("film")
+    assert alice.ok("get", "/media/film", "-").out == "film"
+    assert "a mount's journal belongs to another user" in alice.run("status").out
+
+
+def test_put_and_get_leave_the_bare_mount_point_alone(alice: Home, tmp_path: Path) -> None:
+    alice.ok("mount", library := tmp_path / "user/library")
+    alice.ok("umount", library)
+    (tmp_path / "user/letter").write_text("text")
+    assert "mount point is left out" in alice.ok("put", tmp_path / "user", "/media/user").err
+    assert alice.ok("ls", "/media/user").out.split() == ["letter"]
+    for home in (alice, replace(alice, prefix=[])):
+        for address, target in (("user", library), ("user/letter", library), ("user", library / "media/user")):
+            assert "nothing is mounted there" in home.run("get", f"/media/{address}", target).err
+    assert not stat.S_IMODE(library.stat().st_mode)
+    assert not os.listdir(library)

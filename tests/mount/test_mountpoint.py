@@ -172,6 +172,24 @@ def test_only_root_shows_to_others_unless_allowed(tmp_path: Path, monkeypatch: p
 
 
 @pytest.mark.parametrize(
+    ("flag", "capabilities", "mode", "works"),
+    [(0, 0, 0o4755, True), (1, 0, 0o4755, False), (1, 1 << 21, 0o4755, True), (1, 0, 0o755, True)],
+)
+def test_a_process_that_may_gain_no_privileges(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, flag: int, capabilities: int, mode: int, works: bool
+) -> None:
+    (helper := tmp_path / "fusermount3").touch()
+    helper.chmod(mode)
+    (tmp_path / "status").write_text(f"Name:\tpython\nCapEff:\t{capabilities:016x}\nNoNewPrivs:\t{flag}\n")
+    monkeypatch.setattr(subject, "PROCESS_STATUS", tmp_path / "status")
+    monkeypatch.setattr(subject, "FUSE_DEVICE", helper)
+    monkeypatch.setattr(subject.os, "geteuid", lambda: 1000)
+    monkeypatch.setattr(subject.shutil, "which", lambda name: helper)
+    with nullcontext() if works else pytest.raises(Misconfigured, match="NoNewPrivileges"):
+        subject.check_fuse(allow_other=False)
+
+
+@pytest.mark.parametrize(
     ("line", "allowed"),
     [
         ("user_allow_other", True),

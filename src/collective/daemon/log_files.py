@@ -14,6 +14,8 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import IO, Any
 
+from collective.core.file_owners import open_or_create
+
 PROCESSES = ("coordinator", "node", "mount")
 LEVELS = ("debug", "info", "warning", "error")
 TIME_FORMAT = "%Y-%m-%dT%H:%M:%SZ"  # in UTC; also that of the audit log
@@ -75,17 +77,8 @@ def _ends_mid_line(path: Path) -> bool:
 
 
 def open_log_file(path: Path) -> io.FileIO:
-    """Open a log for appending. Root gives a new one to the owner of the home, who could not write to it
-    after a start under sudo. Raises: OSError."""
-    flags = os.O_WRONLY | os.O_CREAT | os.O_APPEND | os.O_CLOEXEC
-    try:
-        descriptor = os.open(path, flags | os.O_EXCL, 0o600)
-    except FileExistsError:  # also a link, whose target must keep its owner
-        return io.FileIO(os.open(path, flags, 0o600), "a")
-    with contextlib.suppress(OSError):  # this user is not root
-        home = path.parent.stat()
-        os.fchown(descriptor, home.st_uid, home.st_gid)
-    return io.FileIO(descriptor, "a")
+    """Open a log for appending. Raises: OSError."""
+    return io.FileIO(open_or_create(path, os.O_WRONLY | os.O_APPEND), "a")
 
 
 def time_before(line: bytes, earliest: str) -> str:

@@ -55,7 +55,9 @@ def ensure_private_directory(path: Path) -> None:
         path.mkdir(parents=True, mode=0o700, exist_ok=True)
         status = path.stat()
     except OSError as error:
-        raise Misconfigured(f"cannot make the folder {path}: {error.strerror}") from error
+        raise Misconfigured(
+            f"cannot make the folder {path}: {error.strerror}", "name another (a home: --home DIR)"
+        ) from error
     if stat.S_IMODE(status.st_mode) & 0o077:
         _check_keeps_permissions(path)
     if status.st_uid != os.geteuid():

@@ -7,6 +7,7 @@ names from the database -> folders, links -> contents, several small ones at onc
 import asyncio
 import errno
 import os
+import shlex
 import stat
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator, Mapping
@@ -41,6 +42,7 @@ from collective.daemon.commands.fetch_file import (
 )
 from collective.daemon.commands.local_tree import (
     belongs_to_a_home,
+    is_bare_mountpoint,
     is_on_path_to_home,
     overlaps_home,
     own_xattrs,
@@ -152,6 +154,7 @@ class _Copy:
         self._homes: set[Path] = set()  # targets that were a home or a node's storage before
 
     async def run(self, node: Node, destination: Path, advance: Advance) -> None:
+        _check_outside_bare_mountpoint(self._home, destination)
         if not node.is_directory:
             if self._cuts_off_a_home(node, destination):
                 raise _in_use_error(destination)
@@ -356,6 +359,17 @@ class _Copy:
         for folder in *(target for _, target in self._folders), destination.parent:
             with self._result.failures.catching(folder), writing_to(folder):
                 sync_folder(folder)
+
+
+def _check_outside_bare_mountpoint(home: Home, destination: Path) -> None:
+    """Raises: Misconfigured. Files there would prevent the next mount, and media servers would see them alone."""
+    for folder in (destination, *destination.absolute().parents):
+        if is_bare_mountpoint(home, folder):
+            raise Misconfigured(
+                f"{folder} is the library's mount point, and nothing is mounted there",
+                "mount the library, or fetch into another folder; if it is no mount point any more:"
+                f" chmod 755 {shlex.quote(str(folder))}",
+            )
 
 
 def _in_use_error(target: Path) -> Misconfigured:

@@ -26,6 +26,7 @@ from collective.core.timestamps import storable_ns
 from collective.daemon.commands.many_files import Failures, LeftOut
 from collective.daemon.home_folder import HomeFolder
 from collective.daemon.own_disks import own_disks
+from collective.mount.journal.directory import mountpoints
 from collective.wire import control_pb2
 
 LIBRARY = "collective"  # what mounts of the library are called
@@ -131,7 +132,8 @@ def _inside(
     try:
         names = sorted(os.listdir(folder.source))
     except OSError as error:
-        failures.add(folder.source, Misconfigured(f"cannot read {folder.source}: {error.strerror}"))
+        hint = "let this user read it, or name the other folders" if isinstance(error, PermissionError) else ""
+        failures.add(folder.source, Misconfigured(f"cannot read {folder.source}: {error.strerror}", hint))
         return
     for name in names:
         source = os.path.join(folder.source, name).removeprefix("./")
@@ -370,6 +372,14 @@ def overlaps_home(home: HomeFolder, path: Path) -> bool:
     return any(folder.is_relative_to(whole) or whole.is_relative_to(folder) for folder in folders)
 
 
+def is_bare_mountpoint(home: HomeFolder, folder: Path) -> bool:
+    """Whether it is the empty folder of mode 0000 that a writing mount of this home has left."""
+    with suppress(OSError):
+        if not stat.S_IMODE(folder.stat().st_mode) and folder.resolve() in mountpoints(home.mounts):
+            return not (os.access(folder, os.R_OK) and os.listdir(folder))
+    return False
+
+
 def judge_own_folders(home: HomeFolder, source: Path) -> Callable[[LocalFile], str]:
     """Says why a folder somewhere below `source` is not stored in the library, "" for all others.
 
@@ -386,6 +396,8 @@ def judge_own_folders(home: HomeFolder, source: Path) -> Callable[[LocalFile], s
         status = folder.status
         if status.st_dev in devices:
             return "what is mounted from the library is left out"
+        if not stat.S_IMODE(status.st_mode) and is_bare_mountpoint(home, folder.source):
+            return "the library's mount point is left out"
         if own and os.path.samestat(own, status):
             return "this home's own folder is left out, since its keys open all your files"
         if os.path.isdir(folder.source / "chunks"):  # only then: a storage disk may hang

@@ -21,6 +21,7 @@ from collective.catalog.commit.adopted_queue import adopted_version
 from collective.core.clock import Clock
 from collective.core.errors import CollectiveError, Misconfigured
 from collective.core.file_locks import locked_file
+from collective.core.file_owners import make_private_folder
 from collective.core.full_seconds import IdleBackoff
 from collective.core.mount_table import find_mount
 from collective.core.observe import Observer
@@ -103,7 +104,7 @@ async def run_mounter(home: Home, settings: MountSettings, clock: Clock, ready_d
 
     home.check()
     with suppress(OSError):  # reading needs no record, and a journal reports its own failure
-        home.mounts.mkdir(mode=0o700, exist_ok=True)
+        make_private_folder(home.mounts)
     record = home.mounts / f"{os.getpid()}-{process_start(os.getpid())}.json"  # containers use the same pids
     try:
         if not is_awaited:

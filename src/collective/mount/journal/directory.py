@@ -25,6 +25,7 @@ from collective.core.disk_threads import unless_hung
 from collective.core.errors import Conflict
 from collective.core.file_locks import is_locked, try_lock
 from collective.core.file_lookup import list_folder
+from collective.core.file_owners import make_private_folder, open_or_create
 from collective.core.observe import Observer
 from collective.core.whole_files import replace_file
 from collective.mount.journal.journal import Journal
@@ -50,8 +51,8 @@ class JournalLock:
     def __init__(self, folder: Path) -> None:
         self._released = threading.Event()
         try:
-            folder.mkdir(mode=0o700, parents=True, exist_ok=True)
-            self._descriptor = os.open(folder / LOCK, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
+            make_private_folder(folder)
+            self._descriptor = open_or_create(folder / LOCK, os.O_RDWR)
         except OSError as error:
             raise disk_failure(error, f"the journal at {folder} cannot be opened") from error
 
@@ -206,6 +207,13 @@ def note_mountpoint(journal: Path, mountpoint: Path) -> None:
             replace_file(journal / MOUNTPOINT, bytes(mountpoint))
 
 
+def mountpoints(folder: Path) -> set[Path]:
+    """Where the journals of a home were mounted last."""
+    with contextlib.suppress(OSError):
+        return set(filter(None, map(_mountpoint_of, _journals(folder))))
+    return set()
+
+
 def _mountpoint_of(journal: Path) -> Path | None:
     try:
         return Path(os.fsdecode((journal / MOUNTPOINT).read_bytes()))
@@ -244,8 +252,9 @@ class JournalFolder:
             found = sorted(_journals(self._folder), key=newest_record, reverse=True)
         except OSError as error:
             raise disk_failure(error, f"the journals in {self._folder} cannot be listed") from error
-        own = [path for path in found if _mountpoint_of(path) == mountpoint]
         unused = range(max(map(_number, found), default=0) + 1, MOST_JOURNALS + 1)
+        found = [path for path in found if os.access(path, os.X_OK, effective_ids=True)]  # `status` names the others
+        own = [path for path in found if _mountpoint_of(path) == mountpoint]
         for number in (*map(_number, own or found), *unused):
             if await self._take(number, OWN_SECONDS if own else PROBED_SECONDS, for_recovery=False):
                 return self._open()

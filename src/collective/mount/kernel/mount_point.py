@@ -25,6 +25,8 @@ from collective.core.mount_table import MOUNT_KIND, find_mount, library_around, 
 BACKING_DEVICES = Path("/sys/class/bdi")
 FUSE_DEVICE = Path("/dev/fuse")
 FUSE_SETTINGS = Path("/etc/fuse.conf")
+PROCESS_STATUS = Path("/proc/self/status")
+CAP_SYS_ADMIN = 21
 COMMAND_SECONDS = 20.0
 ANSWER_SECONDS = 10.0  # the busiest mount answers within two
 
@@ -210,8 +212,14 @@ def check_fuse(*, allow_other: bool) -> None:
         raise Misconfigured("/dev/fuse may not be used by this user", "sudo chmod 0666 /dev/fuse")
     if os.geteuid() == 0:
         return
-    if shutil.which("fusermount3") is None:
+    if (helper := shutil.which("fusermount3")) is None:
         raise Misconfigured("fusermount3 is not installed", "sudo apt-get install -y fuse3")
+    if _gains_no_privileges() and os.stat(helper).st_mode & stat.S_ISUID:  # a sandbox may have a helper of its own
+        raise Misconfigured(
+            "fusermount3 cannot become root, since this process may gain no privileges",
+            "remove NoNewPrivileges= and the options that imply it from the unit, or no-new-privileges from the"
+            " container",
+        )
     try:
         pwd.getpwuid(os.getuid())
     except KeyError:  # fusermount3 notes the name in the mount table
@@ -224,6 +232,12 @@ def check_fuse(*, allow_other: bool) -> None:
                 "only root may show a mount to other users here",
                 "echo user_allow_other | sudo tee -a /etc/fuse.conf",
             )
+
+
+def _gains_no_privileges() -> bool:
+    """Whether set-user-ID bits have no effect here, and this process may not mount by itself. Source: proc(5)."""
+    status = dict(line.partition(b":\t")[::2] for line in PROCESS_STATUS.read_bytes().split(b"\n"))
+    return status.get(b"NoNewPrivs") == b"1" and not int(status[b"CapEff"], 16) >> CAP_SYS_ADMIN & 1
 
 
 def _may_cover(descriptor: int) -> bool:

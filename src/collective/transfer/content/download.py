@@ -20,6 +20,7 @@ from collective.chunks import HASH_BYTES, DiskReader, compute_layout_hash, read_
 from collective.core.bounded_map import BoundedMap
 from collective.core.buffers import BufferPool
 from collective.core.clock import Clock
+from collective.core.disk_errors import DENIED
 from collective.core.errors import CollectiveError, Corrupt, NotFound, Refused, Unreachable, names_removal
 from collective.core.layout import (
     CHUNKS_PER_PAGE,
@@ -542,6 +543,8 @@ class VersionSource:
         if lacks and all(lacks):  # no member is away that might have it
             if any(self._holders.of(domain).opened is None for domain in whole):  # it gave no ticket
                 return Unreachable(message, "a holder may lack the latest changes: try again shortly", LOST_SECONDS)
+            if any(DENIED in reason for reason in reasons):
+                return Corrupt(message, "its chunks may be intact: `collective status` at that home names the remedy")
             return Corrupt(
                 f"the file is damaged: a part is broken or lost at every home ({'; '.join(reasons)})", RESCUE_HINT
             )
