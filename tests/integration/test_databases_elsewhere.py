@@ -221,6 +221,21 @@ def test_a_reader_at_another_mount_does_not_remove_a_log_in_use(alice: Home, tmp
 
 
 @pytest.mark.long
+def test_a_log_that_a_person_removes_at_another_mount_stays_removed(alice: Home, tmp_path: Path) -> None:
+    """It would be applied to the backup that is restored next."""
+    (tmp_path / "there").mkdir()
+    alice.ok("mount", tmp_path / "there")
+    (tmp_path / "here/media/x.db").touch()
+    (log := tmp_path / "here/media/x.db-wal").write_bytes(os.urandom(100_000))
+    assert alice.ok("get", "/media/x.db-wal", tmp_path / "first")
+    wait_for((tmp_path / "there/media/x.db-wal").exists, "the log at the other mount")
+    log.write_bytes(os.urandom(100_000))
+    (tmp_path / "there/media/x.db-wal").unlink()
+    wait_for(lambda: not any(mount["pending"] for mount in alice.status()["mounts"]), "nothing to be left")
+    assert "x.db-wal" not in alice.ok("ls", "/media").out.split()
+
+
+@pytest.mark.long
 def test_the_journal_of_a_killed_program_waits_for_the_others(alice: Home, tmp_path: Path) -> None:
     make_database(path := tmp_path / "here/media/x.db", "delete")
     defer(alice, path)

@@ -41,7 +41,7 @@ def test_chunks_of_another_user_are_named_after_each_start(federation: Federatio
     alice.stop()
     for _ in range(2):
         alice.start("--storage-path", str(disk))
-        assert alice.run("get", "/media/film", tmp_path / "back").code
+        assert "collective status" in alice.run("get", "/media/film", tmp_path / "back").err
         wait_for(lambda: "may not use it: a stored chunk" in alice.ok("status").out, "the warning")
         alice.stop()
     for head in (alice.path / "heads").iterdir():
@@ -66,17 +66,6 @@ def test_a_segment_of_another_user_in_the_own_journal_is_named(federation: Feder
     assert "is not known" in alice.ok("pending").out
 
 
-def test_a_file_whose_chunks_may_not_be_read_is_not_called_damaged(federation: Federation, tmp_path: Path) -> None:
-    alice = federation.found("alice", prefix=AS_USER)
-    alice.start()
-    (tmp_path / "film").write_bytes(os.urandom(300_000))
-    alice.ok("datastore", "create", "/media", "--replicas", "1")
-    alice.ok("put", tmp_path / "film", "/media/film")
-    (chunk,) = alice.path.glob("storage/chunks/*/*")
-    os.chown(chunk, 1234, 1234)
-    assert "its chunks may be intact" in alice.run("get", "/media/film", tmp_path / "back").err
-
-
 @pytest.fixture
 def alice(federation: Federation) -> Home:
     check_mounting()
@@ -93,7 +82,6 @@ def test_rsync_sets_modes_in_a_mount_that_shows_one_owner(alice: Home, tmp_path:
     film.chmod(0o664)
     os.chown(film, 4100, 4200)
     replace(alice, prefix=[]).ok("mount", "--uid", "1000", "--gid", "1000", tmp_path / "fixed")
-    alice.ok("mount", tmp_path / "stored")
     changed = []
     for _ in range(2):
         subprocess.run(["rsync", "-a", film, tmp_path / "fixed/media"], check=True)
@@ -101,20 +89,33 @@ def test_rsync_sets_modes_in_a_mount_that_shows_one_owner(alice: Home, tmp_path:
         assert (shown.st_uid, shown.st_gid, stat.S_IMODE(shown.st_mode)) == (1000, 1000, 0o664)
         changed.append(shown.st_ctime_ns)
     assert changed[0] == changed[1], "the second run stores nothing"
-    os.chown(tmp_path / "fixed/media/film", 1000, 1000)
-    alice.ok("ls", "/media")
-    stored = tmp_path / "stored/media/film"
-    wait_for(lambda: stored.exists() and (stored.stat().st_uid, stored.stat().st_gid) == (4100, 4200), "the owner")
+
+
+def test_a_namespace_with_one_user_may_change_files_of_other_owners(alice: Home, tmp_path: Path) -> None:
+    """As in a rootless container: the kernel changes no file whose owner it cannot map."""
+    (tmp_path / "film").write_text("film")
+    os.chown(tmp_path / "film", 4100, 4200)
+    alice.ok("put", tmp_path / "film", "/media/film")
+    library = tmp_path / "library"
+    script = f'"$@" mount {library} && rm {library}/media/film; code=$?; "$@" umount {library}; exit $code'
+    replace(alice, prefix=["unshare", "--user", "--mount", "--map-root-user", "sh", "-c", script, "sh"]).ok()
+    assert not alice.ok("ls", "/media").out
 
 
 def test_a_mount_by_root_leaves_journals_that_the_homes_user_can_open(federation: Federation, tmp_path: Path) -> None:
     check_mounting()
     alice = federation.found("alice")
+    alice.ok("datastore", "create", "/media", "--replicas", "1")
+    alice.start()
     os.chown(alice.path, 1234, 1234)
-    (tmp_path / "full/file").mkdir(parents=True)
-    assert "is not empty" in alice.run("mount", tmp_path / "full").err
-    made = [alice.path / name for name in ("mounts", "mounts/journal-1", "mounts/journal-1/lock")]
-    assert [path.stat().st_uid for path in made] == [1234] * 3
+    alice.ok("mount", tmp_path / "library")
+    with (tmp_path / "library/media/film").open("wb") as file:
+        file.write(b"film")
+        file.flush()
+        os.fsync(file.fileno())
+        private = [path for path in (alice.path / "mounts").rglob("*") if not path.stat().st_mode & stat.S_IROTH]
+        assert ".segment" in {path.suffix for path in private}
+        assert {path.stat().st_uid for path in (alice.path / "mounts", *private)} == {1234}
 
 
 def test_a_journal_of_another_user_hinders_no_mount(alice: Home, tmp_path: Path) -> None:

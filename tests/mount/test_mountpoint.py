@@ -160,32 +160,40 @@ def test_only_root_shows_to_others_unless_allowed(tmp_path: Path, monkeypatch: p
     monkeypatch.setattr(subject, "FUSE_DEVICE", device)
     monkeypatch.setattr(subject, "FUSE_SETTINGS", tmp_path / "fuse.conf")
     monkeypatch.setattr(subject.os, "geteuid", lambda: 1000)
-    monkeypatch.setattr(subject.shutil, "which", lambda name: name)
+    monkeypatch.setattr(subject.shutil, "which", lambda name: "/bin/sh")
     with pytest.raises(Misconfigured, match="user_allow_other"):
         Mountpoint(tmp_path / "library", allow_other=True)
     monkeypatch.setattr(subject.os, "getuid", lambda: 3_999_999)
     with pytest.raises(Misconfigured, match="which has no name"):
         Mountpoint(tmp_path / "library")
     monkeypatch.setattr(subject.shutil, "which", lambda name: None)
+    monkeypatch.setattr(subject, "_check_privileges", lambda: None)
     with pytest.raises(Misconfigured, match="apt-get install -y fuse3"):
         Mountpoint(tmp_path / "library")
 
 
 @pytest.mark.parametrize(
-    ("flag", "capabilities", "mode", "works"),
-    [(0, 0, 0o4755, True), (1, 0, 0o4755, False), (1, 1 << 21, 0o4755, True), (1, 0, 0o755, True)],
+    ("flag", "effective", "bound", "mode", "remedy"),
+    [
+        (0, 0, 1, 0o4755, ""),
+        (1, 0, 1, 0o4755, "NoNewPrivileges"),
+        (0, 0, 0, 0o4755, "--cap-add SYS_ADMIN"),
+        (1, 1, 1, 0o4755, ""),
+        (1, 0, 0, 0o755, ""),
+    ],
 )
 def test_a_process_that_may_gain_no_privileges(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, flag: int, capabilities: int, mode: int, works: bool
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, flag, effective, bound, mode, remedy
 ) -> None:
     (helper := tmp_path / "fusermount3").touch()
     helper.chmod(mode)
-    (tmp_path / "status").write_text(f"Name:\tpython\nCapEff:\t{capabilities:016x}\nNoNewPrivs:\t{flag}\n")
+    status = f"Name:\tpython\nCapEff:\t{effective << 21:016x}\nCapBnd:\t{bound << 21:016x}\nNoNewPrivs:\t{flag}\n"
+    (tmp_path / "status").write_text(status)
     monkeypatch.setattr(subject, "PROCESS_STATUS", tmp_path / "status")
     monkeypatch.setattr(subject, "FUSE_DEVICE", helper)
     monkeypatch.setattr(subject.os, "geteuid", lambda: 1000)
     monkeypatch.setattr(subject.shutil, "which", lambda name: helper)
-    with nullcontext() if works else pytest.raises(Misconfigured, match="NoNewPrivileges"):
+    with pytest.raises(Misconfigured, match=remedy) if remedy else nullcontext():
         subject.check_fuse(allow_other=False)
 
 
@@ -205,7 +213,7 @@ def test_how_the_line_may_be_written(tmp_path: Path, monkeypatch: pytest.MonkeyP
     monkeypatch.setattr(subject, "FUSE_DEVICE", tmp_path / "fuse")
     monkeypatch.setattr(subject, "FUSE_SETTINGS", tmp_path / "fuse.conf")
     monkeypatch.setattr(subject.os, "geteuid", lambda: 1000)
-    monkeypatch.setattr(subject.shutil, "which", lambda name: name)
+    monkeypatch.setattr(subject.shutil, "which", lambda name: "/bin/sh")
     with nullcontext() if allowed else pytest.raises(Misconfigured, match="user_allow_other"):
         Mountpoint(tmp_path / "library", allow_other=True)
 

@@ -10,6 +10,7 @@ from collective.cli.arguments import NamedPath, current_folder, current_home, ty
 from collective.cli.calls import place_of
 from collective.cli.printing import note, say, say_lines
 from collective.core.mount_table import find_mount, real_directory
+from collective.core.processes import maps_one_user
 from collective.core.sizes import parse_size
 from collective.daemon.mount.mounting import bind_mounts, mount_in_background, unmount
 from collective.daemon.runtime import SystemClock, die_with_parent, logging_failure, run
@@ -120,7 +121,8 @@ def mount(
 ) -> None:
     """Show the library as the folder DIRECTORY, and return when it can be used."""
     folder = current_folder()
-    if os.geteuid():  # DataStores belong to root, as which an ordinary user could not write
+    # DataStores belong to root, as which an ordinary user could not write; nobody writes what has an unmapped owner
+    if os.geteuid() or maps_one_user():
         uid = os.geteuid() if uid is None else uid
         gid = os.getegid() if gid is None else gid
     in_memory = memory_cache_size or (None if cache_dir else vfs_cache_max_size) or MEMORY_CACHE

@@ -11,7 +11,6 @@ INODES_HINT = "delete files on it, or make its file system anew with more inodes
 THREADS_HINT = "raise the limit: `ulimit -u`, TasksMax= in a unit, --pids-limit of a container; or free memory"
 HUNG_HINT = "look at `dmesg`, and at the disk's cable, power or server; it is used again as soon as it answers"
 READ_ONLY = "the file system is read-only"  # begins the message, which is all that another process sends of the cause
-DENIED = "this user may not use it"  # likewise
 DAMAGE_ERRNOS = (errno.EIO, errno.EUCLEAN, errno.EBADMSG)  # a bad sector; ext4's and XFS's damaged metadata
 FULL_BYTES = 1 << 20  # XFS and btrfs refuse new files while they show some free blocks
 
@@ -45,8 +44,8 @@ _KINDS: dict[int, tuple[type[CollectiveError], str, str]] = {
     errno.ENOENT: (Misconfigured, "it is not there", "mount the disk that it lies on, or name the right folder"),
     errno.ENOTDIR: (Misconfigured, "a file stands where a folder should be", "name a folder"),
     errno.EEXIST: (Misconfigured, "a file stands where a folder should be", "name a folder"),
-    errno.EACCES: (Misconfigured, DENIED, _OTHER_OWNER),
-    errno.EPERM: (Misconfigured, DENIED, _OTHER_OWNER),
+    errno.EACCES: (Misconfigured, "this user may not use it", _OTHER_OWNER),
+    errno.EPERM: (Misconfigured, "this user may not use it", _OTHER_OWNER),
     errno.EXDEV: (
         Misconfigured,
         "its folders are on different disks",

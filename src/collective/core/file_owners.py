@@ -13,7 +13,7 @@ def open_or_create(path: Path, flags: int) -> int:
         descriptor = os.open(path, flags | os.O_EXCL, 0o600)
     except FileExistsError:
         return os.open(path, flags, 0o600)
-    _give_to_owner(descriptor, path.parent)
+    give_to_owner(descriptor, path.parent)
     return descriptor
 
 
@@ -22,11 +22,12 @@ def make_private_folder(path: Path) -> None:
     with suppress(FileExistsError):
         path.mkdir(mode=0o700, parents=True)
         descriptor = os.open(path, os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW | os.O_CLOEXEC)
-        _give_to_owner(descriptor, path.parent)
+        give_to_owner(descriptor, path.parent)
         os.close(descriptor)
 
 
-def _give_to_owner(descriptor: int, folder: Path) -> None:
-    with suppress(OSError):  # this user is not root
+def give_to_owner(descriptor: int, folder: Path) -> None:
+    """Give a file that was just created to the owner of its folder, if this user is root."""
+    with suppress(OSError):
         status = folder.stat()
         os.fchown(descriptor, status.st_uid, status.st_gid)

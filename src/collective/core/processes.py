@@ -42,6 +42,14 @@ def program_name(thread: int) -> str:
         return ""
 
 
+def maps_one_user() -> bool:
+    """Whether this process's user namespace has a single uid. Source: user_namespaces(7), /proc/pid/uid_map."""
+    try:
+        return Path("/proc/self/uid_map").read_text().split()[2:] == ["1"]
+    except FileNotFoundError:  # a kernel without user namespaces
+        return False
+
+
 def continue_line(pid: int) -> str:
     """What a person types to continue it."""
     return f"kill -CONT {pid}"

@@ -181,6 +181,12 @@ class TreeChanges:
                 return node.ino if stat.S_ISREG(node.mode) else 0
         return 0
 
+    def _is_log_in_use(self, parent_ino: int, name: bytes) -> bool:
+        """Whether it is the write-ahead log of a database that is open here. SQLite removes it at the close, unaware of
+        a writer at another mount; a person's `rm` must not leave it beside a restored database."""
+        database = self._find(parent_ino, name.removesuffix(LOG_SUFFIX)) if name.endswith(LOG_SUFFIX) else None
+        return database is not None and self._files.is_open(database.ino)
+
     async def remove(self, parent_ino: int, name: bytes, *, of_directory: bool) -> Node:
         """Unlink, rmdir. Returns the node as it was."""
         if (draft := self._places.discard_draft((parent_ino, name))) is not None:
@@ -210,8 +216,7 @@ class TreeChanges:
             now = self._wall_ns()
             unlink = feed_pb2.Unlink(parent=parent.number, name=name, inode=removed.number, mtime_nanoseconds=now)
             operation = self._author.operation(now, unlink=unlink)
-            # an SQLite reader removes a log that it has applied, unaware of a writer at another mount
-            self._add_precondition(store, removed, operation, may_be_late=name.endswith(LOG_SUFFIX))
+            self._add_precondition(store, removed, operation, may_be_late=self._is_log_in_use(parent_ino, name))
             return operation, of_directory
 
         await self._save_deferred(parent_ino, name)

@@ -16,6 +16,7 @@ from pathlib import Path
 from collective.core.disk_errors import disk_error
 from collective.core.errors import CollectiveError, Corrupt, Full, Unreachable
 from collective.core.file_lookup import list_folder
+from collective.core.file_owners import give_to_owner, open_or_create
 from collective.mount.journal.records import HEADER_BYTES, Header, Kind, checksum, unpack_header, verify
 
 MAGIC = b"CJOURNAL"
@@ -48,7 +49,7 @@ def write_sync_mark(folder: Path, synced: JournalOffset) -> None:
     """Record up to where the journal is durable. The mark itself is not synced: an older one only claims less.
     Raises: OSError."""
     raw = _SYNC_MARK.pack(*synced)
-    descriptor = os.open(folder / SYNC_MARK, os.O_WRONLY | os.O_CREAT | os.O_CLOEXEC, 0o600)
+    descriptor = open_or_create(folder / SYNC_MARK, os.O_WRONLY)
     try:
         os.write(descriptor, raw + checksum(raw))
     finally:
@@ -84,6 +85,7 @@ class Segment:
         path = folder / f"{number:08}{SUFFIX}"
         try:
             descriptor = os.open(path, os.O_RDWR | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o600)
+            give_to_owner(descriptor, path.parent)
         except OSError as error:
             raise disk_failure(error, "the mount's journal cannot grow") from error
         segment = cls(number, path, descriptor, 0)

@@ -7,6 +7,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from collective.core.errors import Full
+from collective.core.file_owners import open_or_create
 from collective.core.sizes import GIB, KIB, MIB
 
 CHECK_EVERY_BYTES = 8 * MIB  # how much is appended between two checks of the free disk space
@@ -64,7 +65,7 @@ class JournalSpace:
         """Reserve space, if the disk has it, to settle so many records and those of one more segment: that must be
         durable before a segment is deleted."""
         wanted = min(MOST_BALLAST_BYTES, SETTLEMENT_BYTES * (record_count + self.segment_bytes // LEAST_RECORD_BYTES))
-        with suppress(OSError), open(os.open(self._folder / BALLAST, os.O_RDWR | os.O_CREAT, 0o600), "r+b") as ballast:
+        with suppress(OSError), open(open_or_create(self._folder / BALLAST, os.O_RDWR), "r+b") as ballast:
             if (size := ballast.seek(0, os.SEEK_END)) < wanted:
                 try:
                     os.posix_fallocate(ballast.fileno(), size, wanted - size)

@@ -278,14 +278,11 @@ class Operations(pyfuse3.Operations):
     ) -> pyfuse3.EntryAttributes:
         if fields.update_size and fh is None:
             await self._files.check_name(self._ino(inode), os.O_TRUNC, ctx.pid, holds_inode=True)
-        uid, gid = attr.st_uid if fields.update_uid else None, attr.st_gid if fields.update_gid else None
-        if (uid, gid) != (None, None) and (self._settings.uid, self._settings.gid) != (None, None):
-            node = self._files.getattr(self._ino(inode), ctx.pid)
-            uid, gid = _id_to_store(uid, self._settings.uid, node.uid), _id_to_store(gid, self._settings.gid, node.gid)
+        # With a fixed owner a chown is ignored. After a refusal rsync would skip its chmod, and leave private files.
         asked = AttributeChange(
             mode=stat.S_IMODE(attr.st_mode) if fields.update_mode else None,
-            uid=uid,
-            gid=gid,
+            uid=attr.st_uid if fields.update_uid and self._settings.uid is None else None,
+            gid=attr.st_gid if fields.update_gid and self._settings.gid is None else None,
             size_bytes=attr.st_size if fields.update_size else None,
             atime_ns=attr.st_atime_ns if fields.update_atime else None,
             mtime_ns=attr.st_mtime_ns if fields.update_mtime else None,
@@ -446,9 +443,3 @@ class Operations(pyfuse3.Operations):
         found.st_ctime_ns = node.ctime_ns
         found.st_atime_ns = node.atime_ns
         return found
-
-
-def _id_to_store(asked: int | None, shown: int | None, stored: int) -> int | None:
-    """What a chown stores in a mount that may show one id for all. Programs copy the shown id, and rsync sets the
-    stored one again at each run. A refusal would make rsync skip its chmod, and leave private files."""
-    return None if shown is not None and asked in (shown, stored) else asked

@@ -26,7 +26,7 @@ BACKING_DEVICES = Path("/sys/class/bdi")
 FUSE_DEVICE = Path("/dev/fuse")
 FUSE_SETTINGS = Path("/etc/fuse.conf")
 PROCESS_STATUS = Path("/proc/self/status")
-CAP_SYS_ADMIN = 21
+CAP_SYS_ADMIN = 1 << 21
 COMMAND_SECONDS = 20.0
 ANSWER_SECONDS = 10.0  # the busiest mount answers within two
 
@@ -210,16 +210,13 @@ def check_fuse(*, allow_other: bool) -> None:
         )
     if not os.access(FUSE_DEVICE, os.R_OK | os.W_OK):
         raise Misconfigured("/dev/fuse may not be used by this user", "sudo chmod 0666 /dev/fuse")
+    helper = shutil.which("fusermount3")
+    if helper is None or os.stat(helper).st_mode & stat.S_ISUID:  # else it may be a sandbox's, which mounts outside
+        _check_privileges()
     if os.geteuid() == 0:
         return
-    if (helper := shutil.which("fusermount3")) is None:
+    if helper is None:
         raise Misconfigured("fusermount3 is not installed", "sudo apt-get install -y fuse3")
-    if _gains_no_privileges() and os.stat(helper).st_mode & stat.S_ISUID:  # a sandbox may have a helper of its own
-        raise Misconfigured(
-            "fusermount3 cannot become root, since this process may gain no privileges",
-            "remove NoNewPrivileges= and the options that imply it from the unit, or no-new-privileges from the"
-            " container",
-        )
     try:
         pwd.getpwuid(os.getuid())
     except KeyError:  # fusermount3 notes the name in the mount table
@@ -234,10 +231,25 @@ def check_fuse(*, allow_other: bool) -> None:
             )
 
 
-def _gains_no_privileges() -> bool:
-    """Whether set-user-ID bits have no effect here, and this process may not mount by itself. Source: proc(5)."""
+def _check_privileges() -> None:
+    """Raises: Misconfigured if neither this process nor a set-user-ID program can get the capability to mount.
+
+    Source: capabilities(7); proc(5), /proc/pid/status.
+    """
     status = dict(line.partition(b":\t")[::2] for line in PROCESS_STATUS.read_bytes().split(b"\n"))
-    return status.get(b"NoNewPrivs") == b"1" and not int(status[b"CapEff"], 16) >> CAP_SYS_ADMIN & 1
+    if int(status[b"CapEff"], 16) & CAP_SYS_ADMIN:
+        return
+    if not int(status[b"CapBnd"], 16) & CAP_SYS_ADMIN:
+        raise Misconfigured(
+            "this process may not mount: it lacks the capability SYS_ADMIN",
+            "in a container: --cap-add SYS_ADMIN; in a unit: add CAP_SYS_ADMIN to CapabilityBoundingSet=",
+        )
+    if status.get(b"NoNewPrivs") == b"1":
+        raise Misconfigured(
+            "fusermount3 cannot become root, since this process may gain no privileges",
+            "remove NoNewPrivileges= and the options that imply it from the unit, or no-new-privileges from the"
+            " container",
+        )
 
 
 def _may_cover(descriptor: int) -> bool:

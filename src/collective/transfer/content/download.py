@@ -20,7 +20,6 @@ from collective.chunks import HASH_BYTES, DiskReader, compute_layout_hash, read_
 from collective.core.bounded_map import BoundedMap
 from collective.core.buffers import BufferPool
 from collective.core.clock import Clock
-from collective.core.disk_errors import DENIED
 from collective.core.errors import CollectiveError, Corrupt, NotFound, Refused, Unreachable, names_removal
 from collective.core.layout import (
     CHUNKS_PER_PAGE,
@@ -63,7 +62,8 @@ SPARE_BYTES = 32 * MIB
 NEAR_BYTES = 1 << 30  # no limit in effect: a near home has no line to fill
 FIRST_AHEAD_BYTES = MIB * 5 // 8  # what players read before they show the first picture, and media servers too
 RESCUE_HINT = (
-    "put it again from where it came, or restore an earlier version; to save what is left, copy it from a mount with"
+    "see `collective status` at those homes, since a disk may only be unreadable; else put it again from where it came,"
+    " or restore an earlier version; to save what is left, copy it from a mount with"
     " `dd if=FILE of=COPY bs=64K conv=noerror,sync`"
 )
 READ_PART = 4  # a file counts as read after a quarter; media servers read the first bytes of every file
@@ -543,8 +543,6 @@ class VersionSource:
         if lacks and all(lacks):  # no member is away that might have it
             if any(self._holders.of(domain).opened is None for domain in whole):  # it gave no ticket
                 return Unreachable(message, "a holder may lack the latest changes: try again shortly", LOST_SECONDS)
-            if any(DENIED in reason for reason in reasons):
-                return Corrupt(message, "its chunks may be intact: `collective status` at that home names the remedy")
             return Corrupt(
                 f"the file is damaged: a part is broken or lost at every home ({'; '.join(reasons)})", RESCUE_HINT
             )
