@@ -5,6 +5,7 @@
 
 # Without bytecode every process would compile the whole program at its start, which takes a third of the time.
 unset PYTHONDONTWRITEBYTECODE
+unset PYTHONHOME # of another Python, with which this one would not start
 
 say() { printf '%s\n' "collective: $*" >&2; }
 

@@ -39,6 +39,14 @@ def test_missing_home(federation: Federation, tmp_path: Path) -> None:
 
 
 @pytest.mark.long
+def test_names_keep_their_bytes_in_a_locale_that_is_not_utf8(alice: Home, tmp_path: Path) -> None:
+    (tmp_path / "é").write_text("text")
+    ascii_only = {**os.environ, "LC_ALL": "C", "PYTHONUTF8": "0", "PYTHONCOERCECLOCALE": "0"}
+    assert not alice.run("put", tmp_path / "é", "/media/", env=ascii_only).code
+    assert alice.run("ls", "/media", env=ascii_only).out == "é\n"
+
+
+@pytest.mark.long
 def test_a_name_in_the_other_unicode_form_is_pointed_out(alice: Home) -> None:
     stored, typed = "/media/Ame\u0301lie", "/media/Am\u00e9lie"
     alice.ok("mkdir", stored)

@@ -6,6 +6,7 @@ import shutil
 import signal
 import subprocess
 from contextlib import suppress
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
@@ -271,6 +272,21 @@ def mounted(federation: Federation, tmp_path: Path) -> Home:
     (tmp_path / "library").mkdir()
     alice.ok("mount", tmp_path / "library")
     return alice
+
+
+@pytest.mark.long
+def test_signals_that_the_parent_ignores_or_blocks(mounted: Home, tmp_path: Path) -> None:
+    """Without SIGCHLD a refused umount(8) looks successful."""
+    with (tmp_path / "library/media/film").open("rb"):
+        assert (
+            "is in use"
+            in replace(mounted, prefix=["env", "--ignore-signal=CHLD"]).run("umount", tmp_path / "library").err
+        )
+    mounted.stop()
+    mounted.prefix = ["env", "--block-signal=TERM"]
+    mounted.start()
+    mounted.coordinator.terminate()
+    assert mounted.ended() == 0
 
 
 def is_refused(path: Path) -> bool:

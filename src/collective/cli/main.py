@@ -1,7 +1,6 @@
 """`collective`: finds the command, turns errors into one message on stderr and an exit code."""
 
 import errno
-import io
 import os
 import re
 import shlex
@@ -14,6 +13,7 @@ from pathlib import Path
 import click
 
 from collective import __version__
+from collective.cli.inherited import repair_streams, reset_signals, restart_in_utf8_mode
 from collective.cli.lazy import LazyGroup
 from collective.cli.printing import print_error, print_usage, say
 from collective.core.disk_errors import THREADS_HINT, disk_error, failed_file
@@ -89,16 +89,10 @@ def collective(context: click.Context, home: Path | None) -> None:
 
 def main(arguments: Sequence[str] | None = None) -> None:
     """Run a command and leave the process with its exit code."""
-    for name, mode in (("stdin", "r"), ("stdout", "w"), ("stderr", "w")):
-        if getattr(sys, name) is None:  # closed: the next file or socket would get its descriptor, and libuv aborts
-            setattr(sys, name, os.fdopen(null := os.open(os.devnull, os.O_RDWR), mode, errors="backslashreplace"))
-            os.set_inheritable(null, True)
-    if isinstance(out := sys.stdout, io.TextIOWrapper) and out is sys.__stdout__ and isinstance(out.buffer, io.FileIO):
-        # with PYTHONUNBUFFERED, Python drops the rest of a write that a signal or a full disk cuts short
-        sys.stdout = os.fdopen(out.fileno(), "w", buffering=1, encoding=out.encoding, errors=out.errors, closefd=False)
-    for stream in (sys.stdout, sys.stderr):
-        if isinstance(stream, io.TextIOWrapper) and stream.encoding.lower() != "utf-8":
-            stream.reconfigure(errors="backslashreplace")  # names may have letters that this terminal cannot show
+    if arguments is None:
+        restart_in_utf8_mode()
+        reset_signals()
+    repair_streams()
     words = sys.argv[1:] if arguments is None else arguments
     output = sys.stdout  # click replaces it after a broken pipe
     try:
@@ -158,7 +152,8 @@ def _explain(error: Exception, words: Sequence[str]) -> CollectiveError:
         return Misconfigured("this machine allows no more threads", THREADS_HINT)
     if isinstance(error, UnicodeError):
         for word in filter(re.compile("[\udc80-\udcff]").search, words):  # how Python reads bytes that are no text
-            return Refused(f"{os.fsencode(word).decode(errors='backslashreplace')} is not UTF-8 text")
+            hint = "type it in UTF-8; rename a folder that has such a name, or name a symbolic link to it"
+            return Refused(f"{os.fsencode(word).decode(errors='backslashreplace')} is not UTF-8 text", hint)
     hint = "set COLLECTIVE_DEBUG=1 and run it again to see where; please report it"
     return import_failure(error) or CollectiveError(f"internal error: {type(error).__name__}: {error}", hint)
 

@@ -8,7 +8,7 @@ from pathlib import Path
 from collective.core.errors import CollectiveError, Full, Misconfigured
 
 INODES_HINT = "delete files on it, or make its file system anew with more inodes (`df -i` counts them)"
-THREADS_HINT = "raise the limit: `ulimit -u`, TasksMax= in a unit, --pids-limit of a container; or free memory"
+THREADS_HINT = "raise the limit: `ulimit -u` or `-v`, TasksMax= in a unit, --pids-limit of a container; or free memory"
 HUNG_HINT = "look at `dmesg`, and at the disk's cable, power or server; it is used again as soon as it answers"
 READ_ONLY = "the file system is read-only"  # begins the message, which is all that another process sends of the cause
 DAMAGE_ERRNOS = (errno.EIO, errno.EUCLEAN, errno.EBADMSG)  # a bad sector; ext4's and XFS's damaged metadata

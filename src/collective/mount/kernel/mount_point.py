@@ -153,7 +153,7 @@ def _is_dead(directory: Path) -> bool:
     A child process asks: a process that asks a suspended mount waits for it, and cannot be interrupted.
     """
     # its figures are never answered from the kernel's memory, as a stat may be
-    command = ["stat", "--file-system", "--format=", "--", str(directory)]
+    command = ["stat", "-f", "--", str(directory)]  # BusyBox has no long options
     asking = subprocess.Popen(
         command, stdout=subprocess.DEVNULL, stderr=subprocess.PIPE, text=True, env={**os.environ, "LC_ALL": "C"}
     )
