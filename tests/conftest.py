@@ -13,6 +13,7 @@ from pathlib import Path
 
 import pytest
 from support import signatures
+from support.poor_machine import check_mounting
 
 from collective.catalog.feeds import applier
 from collective.daemon.runtime import raise_memory_thresholds
@@ -84,3 +85,8 @@ def pytest_timeout_set_timer(settings) -> None:
 @pytest.hookimpl(tryfirst=True)
 def pytest_timeout_cancel_timer() -> None:
     faulthandler.cancel_dump_traceback_later()
+
+
+@pytest.fixture
+def need_fuse() -> None:
+    check_mounting()

@@ -5,6 +5,7 @@ import subprocess
 import sys
 
 import pytest
+from support.networks import require_namespaces
 
 from collective.daemon.own_addresses import NetworkMonitor
 
@@ -22,6 +23,7 @@ print(seen)
 
 
 def test_each_change_is_reported_once() -> None:
+    require_namespaces()
     command = ["unshare", "--net", sys.executable, "-c", IN_A_NETWORK_OF_ITS_OWN]
     done = subprocess.run(command, capture_output=True, text=True, timeout=60, check=False)
     assert done.stdout.strip() == str([False, *[True, False] * 3]), done.stderr

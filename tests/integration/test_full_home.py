@@ -8,9 +8,7 @@ from support.homes import Federation, Home, wait_for
 
 from collective.core.sizes import MIB
 
-needs_mount = pytest.mark.skipif(
-    not Path("/dev/fuse").exists() or os.geteuid() != 0, reason="mounting needs /dev/fuse and root"
-)
+needs_mount = pytest.mark.usefixtures("need_fuse")
 
 
 @pytest.fixture

@@ -20,6 +20,7 @@ import pytest
 from support.calendar import since
 from support.homes import Federation, Home, wait_for
 from support.make_golden_home import tell
+from support.poor_machine import check_mounting
 
 from collective.catalog.entries.head_files import NOTE_NAME
 
@@ -58,6 +59,7 @@ def bring_old_versions_back(home: Home, path: str, folder: str) -> int:
 def test_what_a_release_left_is_there(federation: Federation, golden: Path, tmp_path: Path) -> None:
     """Files, a copy held for a friend, and what a killed mount had not sent, from outside; also at a mount that was
     started before the coordinator had converted the database."""
+    check_mounting()
     expected = json.loads((golden / "expected.json").read_text())
     unpack(golden, tmp_path)
     alice = old_home(federation, "alice", expected)

@@ -15,7 +15,7 @@ from support.homes import Federation, wait_for
 from collective.transfer.writes.lease_table import RELEASED_PER_DIRECTORY
 
 pytestmark = [
-    pytest.mark.skipif(not Path("/dev/fuse").exists() or os.geteuid() != 0, reason="mounting needs /dev/fuse and root"),
+    pytest.mark.usefixtures("need_fuse"),
     pytest.mark.long,
     pytest.mark.timeout(110),
 ]

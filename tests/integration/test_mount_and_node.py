@@ -11,15 +11,6 @@ import pytest
 from support.homes import DEADLINE_SECONDS, Federation, Home, free_ports, is_shown, wait_for
 
 
-@pytest.fixture
-def needs_fuse() -> None:
-    """Skip on a machine without FUSE; CI must have it."""
-    if not Path("/dev/fuse").exists() or os.geteuid() != 0:
-        if os.environ.get("CI"):
-            pytest.fail("CI must have /dev/fuse and root")
-        pytest.skip("mounting needs /dev/fuse and root")
-
-
 def pair(federation: Federation) -> tuple[Home, Home]:
     """alice with /media, which bob may read; both run."""
     alice = federation.found("alice")
@@ -33,7 +24,7 @@ def pair(federation: Federation) -> tuple[Home, Home]:
     return alice, bob
 
 
-def test_the_mount_reads_from_another_home(federation: Federation, needs_fuse: None, tmp_path: Path) -> None:
+def test_the_mount_reads_from_another_home(federation: Federation, need_fuse: None, tmp_path: Path) -> None:
     """Names, whole and random reads, pushed changes, an unreadable DataStore, df, clean unmount."""
     alice, bob = pair(federation)
     content = os.urandom((21 << 20) + 77)
@@ -77,7 +68,7 @@ def test_the_mount_reads_from_another_home(federation: Federation, needs_fuse: N
 
 
 @pytest.mark.long
-def test_the_mount_outlives_its_coordinator(federation: Federation, needs_fuse: None, tmp_path: Path) -> None:
+def test_the_mount_outlives_its_coordinator(federation: Federation, need_fuse: None, tmp_path: Path) -> None:
     """With bob's own coordinator killed his mount goes on; a killed mount is cleaned by the next."""
     alice, bob = pair(federation)
     content = os.urandom(9 << 20)
@@ -103,7 +94,7 @@ def test_the_mount_outlives_its_coordinator(federation: Federation, needs_fuse: 
 
 @pytest.mark.long
 @pytest.mark.timeout(115)
-def test_a_node_that_restarts_costs_a_reader_a_pause(federation: Federation, needs_fuse: None, tmp_path: Path) -> None:
+def test_a_node_that_restarts_costs_a_reader_a_pause(federation: Federation, need_fuse: None, tmp_path: Path) -> None:
     """The only holder's node is killed while programs read: they get their bytes when it is back. While the home is
     down for good a reader can be killed, and other files are read."""
     alice, bob = pair(federation)
@@ -130,7 +121,7 @@ def test_a_node_that_restarts_costs_a_reader_a_pause(federation: Federation, nee
 
 
 @pytest.mark.long
-def test_a_film_goes_on_while_its_home_is_upgraded(federation: Federation, needs_fuse: None, tmp_path: Path) -> None:
+def test_a_film_goes_on_while_its_home_is_upgraded(federation: Federation, need_fuse: None, tmp_path: Path) -> None:
     """The only copies lie on this machine: they are read with coordinator and node killed, also what was not open
     before. A friend's mount waits, Ctrl-C ends its reader at once, and the others get their bytes."""
     alice, bob = pair(federation)
@@ -167,7 +158,7 @@ def make_folder(path: Path) -> Path:
     return path
 
 
-def test_mountpoints_that_cannot_be(federation: Federation, needs_fuse: None, tmp_path: Path) -> None:
+def test_mountpoints_that_cannot_be(federation: Federation, need_fuse: None, tmp_path: Path) -> None:
     """Missing, a file, or with something in it: said in words."""
     alice = federation.found("alice")
     (tmp_path / "file").write_text("x")
@@ -310,7 +301,7 @@ def test_a_broken_get_goes_on(federation: Federation, tmp_path: Path) -> None:
 
 
 @pytest.mark.long
-def test_a_home_that_told_nobody_where_it_is(federation: Federation, needs_fuse: None, tmp_path: Path) -> None:
+def test_a_home_that_told_nobody_where_it_is(federation: Federation, need_fuse: None, tmp_path: Path) -> None:
     """Founded without an endpoint it works for itself: get, the mount's reads and writes, also on other ports later."""
     alice = federation.found("alice", hidden=True)
     alice.ok("datastore", "create", "/media")
@@ -343,7 +334,7 @@ def tell(home: Home, other: Home) -> None:
 
 
 @pytest.mark.long
-def test_a_mount_finds_a_member_that_moved(federation: Federation, needs_fuse: None, tmp_path: Path) -> None:
+def test_a_mount_finds_a_member_that_moved(federation: Federation, need_fuse: None, tmp_path: Path) -> None:
     """bob, who tells nobody where he is, is elsewhere than when alice's mount began: what her coordinator found out
     since, the mount knows too."""
     alice = federation.found("alice")
@@ -373,7 +364,7 @@ def test_a_mount_finds_a_member_that_moved(federation: Federation, needs_fuse: N
 
 @pytest.mark.long
 def test_a_library_that_comes_back_is_never_mounted_half(
-    federation: Federation, needs_fuse: None, tmp_path: Path
+    federation: Federation, need_fuse: None, tmp_path: Path
 ) -> None:
     """bob's database is lost while alice is away: his mount waits for her, and media servers see a broken folder, not
     an empty one. When it is there, everything is."""

@@ -8,6 +8,7 @@ from pathlib import Path
 
 import pytest
 from support.homes import Federation, Home, wait_for
+from support.poor_machine import check_mounting
 from support.writers import Writer, check
 
 
@@ -22,10 +23,7 @@ def mount_pid(home: Home) -> int:
 
 
 def kill_loop(federation: Federation, tmp_path: Path, victims: tuple[str, ...], kills: int, seed: int) -> None:
-    if not Path("/dev/fuse").exists() or os.geteuid() != 0:
-        if os.environ.get("CI"):
-            pytest.fail("CI must have /dev/fuse and root")
-        pytest.skip("mounting needs /dev/fuse and root")
+    check_mounting()
     alice = federation.found("alice", storage="30GB")  # a full disk is another test's matter
     alice.ok("datastore", "create", "/media", "--replicas", "1")
     alice.start()

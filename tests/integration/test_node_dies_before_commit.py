@@ -74,7 +74,7 @@ def test_move_keeps_sources_that_were_stored_before(disks: TwoDisks, monkeypatch
     assert contents_of(disks.source) == FILES
 
 
-@pytest.mark.skipif(not os.access("/dev/fuse", os.R_OK | os.W_OK), reason="needs FUSE")
+@pytest.mark.usefixtures("need_fuse")
 def test_a_mount_sends_again_to_another_node(disks: TwoDisks, tmp_path: Path) -> None:
     home, media = disks.home, tmp_path / "mount" / "media"
     assert home.coordinator is not None

@@ -5,15 +5,14 @@ from pathlib import Path
 
 import pytest
 from support.homes import Federation, wait_for
-from support.poor_machine import unavailable
+from support.poor_machine import check_mounting
 
 pytestmark = pytest.mark.long
 
 
 @pytest.mark.parametrize("how", ["removed", "replaced"])
 def test_the_last_edit_comes_back(federation: Federation, tmp_path: Path, how: str) -> None:
-    if not os.access("/dev/fuse", os.R_OK | os.W_OK):
-        unavailable("mounting needs /dev/fuse")
+    check_mounting()
     alice = federation.found("alice")
     alice.start()
     alice.ok("datastore", "create", "/media", "--replicas", "1")

@@ -10,6 +10,7 @@ from pathlib import Path
 
 import pytest
 from support.homes import Federation, Home, wait_for
+from support.poor_machine import check_mounting
 
 PROGRAM_SECONDS = 90.0
 
@@ -41,10 +42,7 @@ def digests(folder: Path) -> dict[str, str]:
 @pytest.fixture(scope="module")
 def alice(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Home]:
     """alice's home, mounted at `mnt` beside it, for all tests."""
-    if not Path("/dev/fuse").exists() or os.geteuid() != 0:
-        if os.environ.get("CI"):
-            pytest.fail("CI must have /dev/fuse and root")
-        pytest.skip("mounting needs /dev/fuse and root")
+    check_mounting()
     root = tmp_path_factory.mktemp("programs")
     federation = Federation(root)
     try:

@@ -15,7 +15,7 @@ from collective.core.processes import is_suspended
 
 pytestmark = [
     pytest.mark.long,
-    pytest.mark.skipif(not Path("/dev/fuse").exists() or os.geteuid() != 0, reason="mounting needs /dev/fuse and root"),
+    pytest.mark.usefixtures("need_fuse"),
 ]
 
 

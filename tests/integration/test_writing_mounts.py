@@ -26,9 +26,7 @@ from collective.core.layout import CHUNK_SIZE_BYTES
 from collective.core.sizes import GIB
 from collective.daemon.unsent_changes import count_unsent
 
-pytestmark = pytest.mark.skipif(
-    not Path("/dev/fuse").exists() or os.geteuid() != 0, reason="mounting needs /dev/fuse and root"
-)
+pytestmark = pytest.mark.usefixtures("need_fuse")
 
 
 def mounted(home: Home, mountpoint: Path) -> Path:

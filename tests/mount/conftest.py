@@ -1,7 +1,6 @@
 """Fixtures of the mount's tests: a library in memory, and real mounts of it."""
 
 import asyncio
-import os
 import sys
 from collections.abc import AsyncIterator, Callable, Iterator
 from contextlib import AbstractAsyncContextManager, asynccontextmanager, suppress
@@ -49,17 +48,6 @@ async def sources(names: MemoryNames) -> MemorySources:
 @pytest.fixture
 def observer() -> RecordingObserver:
     return RecordingObserver()
-
-
-@pytest.fixture
-def need_fuse() -> None:
-    """Real mounts need /dev/fuse and the right to mount; a machine that builds for others must have them."""
-    if os.geteuid() == 0 and os.access("/dev/fuse", os.R_OK | os.W_OK):
-        return
-    reason = "real mounts need root and /dev/fuse"
-    if os.environ.get("CI") == "true":
-        pytest.fail(reason)
-    pytest.skip(reason)
 
 
 @pytest.fixture

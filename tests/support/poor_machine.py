@@ -1,7 +1,6 @@
 """For tests that need programs or rights that not every machine has."""
 
 import os
-from pathlib import Path
 
 import pytest
 
@@ -15,5 +14,5 @@ def unavailable(reason: str) -> None:
 
 def check_mounting() -> None:
     """For tests with a mount."""
-    if not Path("/dev/fuse").exists() or os.geteuid() != 0:
+    if os.geteuid() or not os.access("/dev/fuse", os.R_OK | os.W_OK):
         unavailable("mounting needs /dev/fuse and root")

@@ -107,8 +107,8 @@ async def test_a_lost_tunnel_ends_and_one_that_nobody_reads_stays():
     """The second is full before the first is lost, as when the receiver waits for its disk."""
     loop, content = asyncio.get_running_loop(), bytes(32 << 20)
     async with open_tunnel() as (node, bob), open_tunnel() as (waiting_node, slow_bob):
-        sending = asyncio.create_task(loop.sock_sendall(waiting_node, content))
         drop_arriving_packets(bob)
+        sending = asyncio.create_task(loop.sock_sendall(waiting_node, content))
         while silence.report_of(slow_bob).quiet_seconds < 0.1:
             await asyncio.sleep(0.01)
         await loop.sock_sendall(node, b"a chunk")
