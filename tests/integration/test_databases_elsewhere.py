@@ -149,6 +149,18 @@ def parts_in_library(home: Home, folder: Path) -> int:
     return look(folder / "x.db")
 
 
+def publish_log_of_killed_program(alice: Home, tmp_path: Path) -> Path:
+    """A database with one part, whose write-ahead log is in the library."""
+    make_database(path := tmp_path / "here/media/x.db", "wal")
+    with closing(sqlite3.connect(path)) as database:
+        add_part(database)
+    subprocess.run(
+        [sys.executable, "-c", KILLED_WRITER.replace("os.kill", "database.commit(); os.kill"), path], check=False
+    )
+    assert parts_in_library(alice, tmp_path / "copy") == 1
+    return path
+
+
 def defer(home: Home, path: Path) -> None:
     """Use up what the database may waste, and leave two commits unsent."""
     for number in range(14):
@@ -182,13 +194,7 @@ def test_a_restart_of_the_coordinator_sends_no_journal_without_its_database(
 def test_the_log_of_a_killed_program_does_not_stay_beside_later_contents(
     alice: Home, tmp_path: Path, checkpoint
 ) -> None:
-    make_database(path := tmp_path / "here/media/x.db", "wal")
-    with closing(sqlite3.connect(path)) as database:
-        add_part(database)
-    subprocess.run(
-        [sys.executable, "-c", KILLED_WRITER.replace("os.kill", "database.commit(); os.kill"), path], check=False
-    )
-    assert parts_in_library(alice, tmp_path / "copy") == 1
+    path = publish_log_of_killed_program(alice, tmp_path)
     with closing(sqlite3.connect(path)) as database:
 
         def shows_a_later_commit() -> bool:
@@ -204,17 +210,10 @@ def test_a_reader_at_another_mount_does_not_remove_a_log_in_use(alice: Home, tmp
     """The library has the log of a killed program; the reader applies it, and tries to remove it at its close."""
     (tmp_path / "there").mkdir()
     alice.ok("mount", tmp_path / "there")
-    make_database(path := tmp_path / "here/media/x.db", "wal")
-    with closing(sqlite3.connect(path)) as database:
-        add_part(database)
-    subprocess.run(
-        [sys.executable, "-c", KILLED_WRITER.replace("os.kill", "database.commit(); os.kill"), path], check=False
-    )
-    assert parts_in_library(alice, tmp_path / "copy") == 1
+    path = publish_log_of_killed_program(alice, tmp_path)
     with closing(sqlite3.connect(path)) as database:
         add_part(database)
         look(tmp_path / "there/media/x.db")
-        alice.run("ls", "/media")  # waits for the other mount's changes
         assert "x.db-wal" in alice.ok("ls", "/media").out
         add_part(database)
     assert look(path) == 3
@@ -227,7 +226,7 @@ def test_a_log_that_a_person_removes_at_another_mount_stays_removed(alice: Home,
     alice.ok("mount", tmp_path / "there")
     (tmp_path / "here/media/x.db").touch()
     (log := tmp_path / "here/media/x.db-wal").write_bytes(os.urandom(100_000))
-    assert alice.ok("get", "/media/x.db-wal", tmp_path / "first")
+    alice.ok("get", "/media/x.db-wal", tmp_path / "first")
     wait_for((tmp_path / "there/media/x.db-wal").exists, "the log at the other mount")
     log.write_bytes(os.urandom(100_000))
     (tmp_path / "there/media/x.db-wal").unlink()

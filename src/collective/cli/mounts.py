@@ -121,7 +121,7 @@ def mount(
 ) -> None:
     """Show the library as the folder DIRECTORY, and return when it can be used."""
     folder = current_folder()
-    # DataStores belong to root, as which an ordinary user could not write; nobody writes what has an unmapped owner
+    # The kernel would refuse writes: to an ordinary user in root's DataStores, and in a namespace to unmapped owners.
     if os.geteuid() or maps_one_user():
         uid = os.geteuid() if uid is None else uid
         gid = os.getegid() if gid is None else gid

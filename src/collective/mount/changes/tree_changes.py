@@ -444,8 +444,9 @@ class TreeChanges:
         self, store: DataStore, lost: Node, operation: feed_pb2.TreeOperation, *, may_be_late: bool = False
     ) -> None:
         """Make a removal expect the file's present content, so that the file stays if others change it first. That can
-        happen in another member's DataStore, and to an operation that `may_be_late`: sent after its leases were given
-        up. A rename also guards a file with further names: they may be backups that are removed next."""
+        happen in another member's DataStore, and to an operation that `may_be_late`: another mount may change the
+        content before it is committed. A rename also guards a file with further names: they may be backups that are
+        removed next."""
         is_foreign, is_last = store.owner != self._author.domain, lost.link_count == 1
         if not ((is_foreign or may_be_late) and stat.S_ISREG(lost.mode) and (is_last or operation.HasField("rename"))):
             return
