@@ -246,6 +246,9 @@ def test_broken_snapshots_change_nothing(folded: tuple[TestFederation, bytes, in
     other = feed_pb2.SnapshotBlock.FromString(good[0])
     other.head.feed_id = b"o" * 32
     unknown = feed_pb2.SnapshotBlock(table="keys", row_count=0)
+    renamed, beyond = parse_block(good[-1]), parse_block(good[-1])
+    renamed.columns[0].name = "other"
+    beyond.columns[0].absent.append(beyond.row_count)
     later = feed_pb2.SnapshotBlock.FromString(good[0])
     later.head.format = 2
     short = parse_block(good[-1])
@@ -257,9 +260,20 @@ def test_broken_snapshots_change_nothing(folded: tuple[TestFederation, bytes, in
         [*good[:-1], short.SerializeToString()],
         [*good, good[-1]],
         [good[0], good[1][:-3]],
+        [*good[:-1], renamed.SerializeToString()],
+        [*good[:-1], beyond.SerializeToString()],
     ]
+    for wrong in (
+        feed_pb2.SnapshotHead(base=feed_pb2.Position(seq=base + 1)),
+        feed_pb2.SnapshotHead(base=feed_pb2.Position(hash=b"short")),
+        feed_pb2.SnapshotHead(base=feed_pb2.Position(epoch_number=1 << 48)),
+        feed_pb2.SnapshotHead(base_lamport=1 << 63),
+    ):
+        first = parse_block(good[0])
+        first.head.MergeFrom(wrong)
+        bad.append([first.SerializeToString(), *good[1:]])
     if encrypted:
-        bad.append([block for block in good if parse_block(block).table != "inodes"])
+        bad.append([block for block in good if parse_block(block).table not in ("inodes", "links")])
     before = state_of(bob)
     for blocks in bad:
         copy_blocks(alice, bob, store, base, encrypted=not encrypted)
@@ -276,6 +290,8 @@ def test_broken_snapshots_change_nothing(folded: tuple[TestFederation, bytes, in
     [
         ("links", "name", b"../../escaped"),
         ("links", "name", b".."),
+        ("links", "inode", 999_999),
+        ("links", "parent", 999_999),
         ("inodes", "mode", 0o777),
         ("inodes", "uid", -1),
         ("inodes", "content", b"\xff\xff"),
@@ -417,3 +433,17 @@ def test_large_blocks_are_not_gathered_in_memory() -> None:
         [3, 4],
         [5, 0],
     ]
+
+
+@pytest.mark.parametrize(("parent", "inode"), [("folder", "folder"), ("folder", "root"), ("root", "folder")])
+def test_a_folder_with_a_second_name_is_refused(
+    folded: tuple[TestFederation, bytes, int], parent: str, inode: str
+) -> None:
+    """A library scan would never end in a folder that contains itself."""
+    federation, store, _ = folded
+    alice, bob = federation.catalogs["alice"], federation.catalogs["bob"]
+    numbers = {"root": 1, "folder": alice.database.value("SELECT inode FROM links WHERE name = ?", b"folder")}
+    row = alice.reader.store(store).store_number, numbers[parent], b"again", numbers[inode]
+    alice.database.execute("INSERT INTO links VALUES (?, ?, ?, ?)", *row)
+    with pytest.raises(Corrupt, match="two names"):
+        start(alice, bob, store, point(alice, store))

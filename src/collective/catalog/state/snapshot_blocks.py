@@ -241,9 +241,11 @@ def check_tree(database: Database, tree: int) -> Iterator[None]:
         children = "FROM links l CROSS JOIN inodes i ON i.store = l.store AND i.number = l.inode"
         here, key = "WHERE l.store = ? AND l.parent = ?", (tree, waiting.pop())
         count = database.value(f"SELECT count(*) {children} {here}", *key)
-        fresh = set(database.column(f"SELECT l.inode {children} {here} AND (i.mode & 61440) = 16384", *key)) - seen
-        waiting.extend(fresh)
-        seen |= fresh
+        for folder in database.column(f"SELECT l.inode {children} {here} AND (i.mode & 61440) = 16384", *key):
+            if folder in seen:
+                raise Corrupt("a snapshot's tree has a folder with two names")
+            seen.add(folder)
+            waiting.append(folder)
         left -= count
         looked += count + 1
         if looked >= NAMES_PER_SLICE:
