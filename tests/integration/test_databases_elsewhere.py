@@ -229,7 +229,8 @@ def test_a_log_that_a_person_removes_at_another_mount_stays_removed(alice: Home,
     alice.ok("get", "/media/x.db-wal", tmp_path / "first")
     wait_for((tmp_path / "there/media/x.db-wal").exists, "the log at the other mount")
     log.write_bytes(os.urandom(100_000))
-    (tmp_path / "there/media/x.db-wal").unlink()
+    with (tmp_path / "there/media/x.db").open():  # a backup program reads it
+        (tmp_path / "there/media/x.db-wal").unlink()
     wait_for(lambda: not any(mount["pending"] for mount in alice.status()["mounts"]), "nothing to be left")
     assert "x.db-wal" not in alice.ok("ls", "/media").out.split()
 

@@ -113,9 +113,9 @@ def test_a_mount_by_root_leaves_journals_that_the_homes_user_can_open(federation
         file.write(b"film")
         file.flush()
         os.fsync(file.fileno())
-        private = [path for path in (alice.path / "mounts").rglob("*") if not path.stat().st_mode & stat.S_IROTH]
-        assert ".segment" in {path.suffix for path in private}
-        assert {path.stat().st_uid for path in (alice.path / "mounts", *private)} == {1234}
+        made = list((alice.path / "mounts").rglob("[!.]*"))  # without files that are being replaced
+        assert {".segment", ".json", ".lock"} <= {path.suffix for path in made}
+        assert {path.stat().st_uid for path in (alice.path / "mounts", *made)} == {1234}
 
 
 def test_a_journal_of_another_user_hinders_no_mount(alice: Home, tmp_path: Path) -> None:
@@ -136,5 +136,7 @@ def test_put_and_get_leave_the_bare_mount_point_alone(alice: Home, tmp_path: Pat
     for home in (alice, replace(alice, prefix=[])):
         for address, target in (("user", library), ("user/letter", library), ("user", library / "media/user")):
             assert "nothing is mounted there" in home.run("get", f"/media/{address}", target).err
+    alice.ok("put", tmp_path / "user/letter", "/media/user/library/")
+    assert "the library's mount point" in alice.ok("get", "/media/user", tmp_path / "user").err
     assert not stat.S_IMODE(library.stat().st_mode)
     assert not os.listdir(library)

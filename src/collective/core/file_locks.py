@@ -1,9 +1,12 @@
 """Locks that show that a process runs. Unlike a pid, they mean the same in every container. Source: flock(2)."""
 
 import fcntl
+import os
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
+
+from collective.core.file_owners import open_or_create
 
 
 def try_lock(descriptor: int) -> bool:
@@ -30,7 +33,7 @@ def is_locked(path: Path) -> bool:
 @contextmanager
 def locked_file(path: Path) -> Iterator[None]:
     """Create and lock a file, and remove it afterwards. Raises: OSError."""
-    with path.open("w") as file:
+    with open(open_or_create(path, os.O_WRONLY), "w") as file:
         fcntl.flock(file, fcntl.LOCK_EX)
         try:
             yield

@@ -9,6 +9,7 @@ from pathlib import Path
 from typing import Any, BinaryIO
 
 from collective.core.file_lookup import read_text
+from collective.core.file_owners import give_to_owner
 
 
 def text_or_empty(path: Path) -> str:
@@ -56,8 +57,9 @@ def replacing_file(path: Path, mode: int = 0o666, *, synced: bool = True, ending
 
 
 def replace_file(path: Path, content: bytes, mode: int = 0o666, *, synced: bool = True) -> None:
-    """As `replacing_file`, with all of the content at hand."""
+    """As `replacing_file`, with all of the content at hand, for a home's own files: they go to the folder's owner."""
     with replacing_file(path, mode, synced=synced) as file:
+        give_to_owner(file.fileno(), path.parent)
         file.write(content)
 
 

@@ -48,6 +48,7 @@ class FilesByIno(Contents, Protocol):
     """What changes of names need of `mount.files.open_files.OpenFiles`."""
 
     def is_open(self, ino: int) -> bool: ...
+    def is_open_for_writing(self, ino: int) -> bool: ...
     def close_flushed(self, ino: int) -> None: ...
     def lock_released(self, ino: int) -> None: ...
     async def recall(self, ino: int) -> bool: ...
@@ -182,10 +183,10 @@ class TreeChanges:
         return 0
 
     def _is_log_in_use(self, parent_ino: int, name: bytes) -> bool:
-        """Whether it is the write-ahead log of a database that is open here. SQLite removes it at the close, unaware of
-        a writer at another mount; a person's `rm` must not leave it beside a restored database."""
+        """Whether it is the write-ahead log of a database that is open for writing here. SQLite removes it at the
+        close, unaware of a writer at another mount; a person's `rm` must not leave it beside a restored database."""
         database = self._find(parent_ino, name.removesuffix(LOG_SUFFIX)) if name.endswith(LOG_SUFFIX) else None
-        return database is not None and self._files.is_open(database.ino)
+        return database is not None and self._files.is_open_for_writing(database.ino)
 
     async def remove(self, parent_ino: int, name: bytes, *, of_directory: bool) -> Node:
         """Unlink, rmdir. Returns the node as it was."""

@@ -180,6 +180,9 @@ class OpenFiles:
     def is_open(self, ino: int) -> bool:
         return ino in self._open
 
+    def is_open_for_writing(self, ino: int) -> bool:
+        return ino in self._open and any(handle.writes for handle in self._open[ino].handles)
+
     def node_of_removed(self, ino: int) -> Node:
         """The node of a file that others removed while it is open here. Raises: NotFound when it is not open."""
         opened = self._open.get(ino)
