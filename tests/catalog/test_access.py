@@ -9,7 +9,7 @@ from collective.catalog import Inline, datastores, maintenance
 from collective.catalog.permissions import judge
 from collective.catalog.rights import Revocation, check_may_share, revoke
 from collective.core.address import FederatedAddress
-from collective.core.errors import Conflict, Refused
+from collective.core.errors import Conflict, NotFound, Refused
 from collective.wire import control_pb2, feed_pb2
 
 
@@ -354,6 +354,9 @@ def test_read_on_a_folder_is_refused_whatever_the_path_is_made_of(federation: Te
     """A DataStore's path need not be UTF-8."""
     alice = federation.catalogs["alice"]
     datastores.create_datastore(alice.writer, b"/m\xe9dia", 0, 0, {})
+    with pytest.raises(NotFound):
+        datastores.grant(alice.writer, b"/m\xe9dia/films", [feed_pb2.READ], f"bob@{FEDERATION}")
+    put(alice, b"/m\xe9dia/films/one")
     with pytest.raises(Refused, match="is a folder inside"):
         datastores.grant(alice.writer, b"/m\xe9dia/films", [feed_pb2.READ], f"bob@{FEDERATION}")
 

@@ -354,13 +354,13 @@ def _encrypted_folder(writer: FeedWriter, path: bytes, rights: list[int]) -> tup
     if not inside:
         raise NotFound(f"there is no DataStore of yours at or below {path_text(path)}")
     store = max(inside, key=lambda one: len(one.path))
+    if not writer.reader.tree.resolve(path, writer.own_domain).is_directory:
+        raise Refused(f"{path_text(path)} is no folder")
     if feed_pb2.READ in rights:
         raise Refused(
             f"{path_text(path)} is a folder inside {path_text(store.path)}",
             "READ is given per DataStore; make a DataStore of the folder, or grant the whole",
         )
-    if not writer.reader.tree.resolve(path, writer.own_domain).is_directory:
-        raise Refused(f"{path_text(path)} is no folder")
     return store, encrypt_sub_path(writer.reader.current_key(store), store.feed_id, path[len(store.path) :].strip(b"/"))
 
 

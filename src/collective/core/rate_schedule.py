@@ -9,7 +9,8 @@ from collective.core.sizes import parse_size
 
 LEAST_RATE = 100_000  # bytes per second: a chunk of 8 MiB takes a minute and a half
 _TIME = re.compile(r"([01]?\d|2[0-3]):([0-5]\d)")
-_BITS = re.compile(r"(bits?(/s)?|(?-i:b)ps)$", re.IGNORECASE)
+_BITS = re.compile(r"(bits?(/s)?|(?-i:b)[p/]s)$", re.IGNORECASE)
+_SPACE_BEFORE_UNIT = re.compile(r"(?<=\d)\s+(?=[kmg])", re.IGNORECASE)
 
 
 @dataclass(frozen=True)
@@ -31,7 +32,7 @@ class RateSchedule:
 
 def parse_schedule(text: str) -> RateSchedule:
     """`off`, `2M`, `20Mbit/s` or a timetable of these; "" is no limit. Raises: Misconfigured."""
-    words = text.split()
+    words = _SPACE_BEFORE_UNIT.sub("", text).split()
     if len(words) == 1 and "," not in words[0]:
         return RateSchedule(((0, _rate(words[0])),))
     steps = {}
@@ -47,7 +48,7 @@ def parse_schedule(text: str) -> RateSchedule:
 def _rate(text: str) -> int:
     if text.lower() in ("off", "0"):
         return 0
-    rate = parse_size(_BITS.sub("", text)) // (8 if _BITS.search(text) else 1)
+    rate = parse_size(_BITS.sub("", text).removesuffix("/s")) // (8 if _BITS.search(text) else 1)
     if rate < LEAST_RATE:
         raise Misconfigured(f"{text} is too slow for copies", "the least is 100k: 100 kB per second, 0.8 Mbit/s")
     return rate

@@ -80,7 +80,9 @@ class CommittedTree:
         meant = f"is {near[0]} meant? Else " if near else ""
         folder, _, name = shown_path.rpartition("/")
         hint = f"make one: collective datastore create {quote(folder or shown_path)}"
-        if not folder and "." in name:  # probably a file's name
+        if owner not in (None, self._own_domain):
+            hint = "`collective datastore list` names those that there are"
+        elif not folder and "." in name:  # probably a file's name
             hint = f"a file needs a DataStore in its path, as in {quote(f'/media/{name}')}; `collective ls` lists them"
         return NotFound(f"{shown_path} lies in no DataStore" + (f" of {owner}" if owner else ""), meant + hint)
 

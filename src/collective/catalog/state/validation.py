@@ -34,7 +34,7 @@ RIGHTS = frozenset({feed_pb2.READ, feed_pb2.WRITE, feed_pb2.DELETE, feed_pb2.SHA
 
 def check_datastore_path(path: bytes) -> None:
     """An absolute path of names that every home can show, below the top."""
-    if not path.startswith(b"/") or path == b"/" or path.endswith(b"/") or len(path) > MAX_PATH_BYTES:
+    if not path.startswith(b"/") or path.endswith(b"/") or len(path) > MAX_PATH_BYTES:
         raise Refused(f"{_shown(path)} cannot be a DataStore's path", "write it as /media/movies")
     for name in path[1:].split(b"/"):
         validate_name(name)

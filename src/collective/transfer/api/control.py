@@ -244,7 +244,8 @@ class ControlService:
                     f"{path_text(path)} has another owner than {path_text(store.path)}", f"write {' or '.join(meant)}"
                 )
             raise Refused(
-                f"{path_text(path)} is a folder of the DataStore {path_text(store.path)}, not a DataStore itself"
+                f"{path_text(path)} is no DataStore, but a path inside {path_text(store.path)}",
+                "`collective datastore list` names them",
             )
         return store
 
