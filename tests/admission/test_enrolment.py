@@ -87,6 +87,26 @@ async def test_a_code_is_good_for_one_machine(service: EnrolmentService, tmp_pat
         await enrol(service, late, tmp_path / "three")
 
 
+async def test_a_machine_proves_that_it_has_its_key(service: EnrolmentService, tmp_path: Path) -> None:
+    """A refused request does not use the code up."""
+    keys = await code_for(service, "node-02")
+    found = service.find(keys.id)
+    join = request_to_enrol(tmp_path / "one", keys, Offer(found.terms, service.home.root, service.home.root, ALICE))
+    request = admission_pb2.JoinRequest.FromString(join.request)
+    forged = request.csr[:-1] + bytes([request.csr[-1] ^ 1])
+    for request.csr in (forged, MemberAuthority.create_request(ALICE)[1].public_bytes(Encoding.DER)):
+        raw = request.SerializeToString()
+        with pytest.raises(Refused, match="not one of a machine's"):
+            await service.enrol(found, admission_pb2.SignedJoin(request=raw, signature=keys.sign_join(raw)), 0)
+    assert await enrol(service, keys, tmp_path / "two")
+
+
+async def test_no_code_makes_a_coordinator_or_a_signing_key(service: EnrolmentService) -> None:
+    for kind in ("coordinator", "signing"):
+        with pytest.raises(Refused, match="enrolled as node or client"):
+            await code_for(service, "second", kind)
+
+
 async def test_a_machine_that_was_off_too_long(service: EnrolmentService, tmp_path: Path) -> None:
     """Its key brings the next certificate, after years too; nobody else's does."""
     certificate = await enrol(service, await code_for(service, "node-02"), tmp_path / "node")

@@ -6,7 +6,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 
 import pytest
-from support.catalogs import TestFederation, a_layout
+from support.catalogs import TestFederation, a_layout, put_versions
 
 from collective.catalog import Catalog, DataStore, datastores, holdings
 from collective.catalog.commit import inode_numbers
@@ -17,7 +17,7 @@ from collective.catalog.queries.changed_folders import ChangedFolders
 from collective.catalog.rights import revoke
 from collective.catalog.state.conflict_records import list_conflicts
 from collective.catalog.tree.namespace import conflict_name
-from collective.catalog.tree.operations import MAX_NUMBER, RENAME_EXCHANGE
+from collective.catalog.tree.operations import MAX_NUMBER, RENAME_EXCHANGE, RENAME_NO_REPLACE
 from collective.chunks import page_name
 from collective.core.errors import Conflict, Full, Refused
 from collective.core.layout import ChunkReference, encode_page, encrypted_size
@@ -806,3 +806,51 @@ def test_a_conflict_copy_gets_its_time_and_mode_and_the_file_is_not_opened(
     assert (copy.mtime_ns, copy.mode & 0o777) == (2001, mode)
     bench.commit(bench.change(set_attributes=touch.set_attributes))
     assert resolve(b"/media/song").mtime_ns == 2001, "by now bob may have seen her content"
+
+
+def test_a_change_has_an_id_of_its_sender_and_counts_once(bench: Bench) -> None:
+    """With another's id, a writer could keep that member's change from being applied."""
+    foreign, short, twice = bench.make(b"foreign"), bench.make(b"short"), bench.make(b"twice")
+    foreign.id.writer, short.id.random = ALICE, b"short"
+    assert words(bench.commit(foreign, short, twice, twice)) == ["REFUSED", "REFUSED", "APPLIED", "APPLIED"]
+    assert bench.tree() == {b"twice": b""}
+
+
+@pytest.mark.parametrize(
+    ("source", "target", "flags", "replaced", "number"),
+    [
+        (b"file", b"other", RENAME_NO_REPLACE, b"other", errno.EEXIST),
+        (b"file", b"empty", 0, b"empty", errno.EISDIR),
+        (b"empty", b"file", 0, b"file", errno.ENOTDIR),
+        (b"empty", b"full", 0, b"full", errno.ENOTEMPTY),
+        (b"full", b"empty", 0, b"empty", 0),
+        (b"file", b"missing", RENAME_EXCHANGE, b"other", errno.ENOENT),
+        (b"file", b"other", RENAME_EXCHANGE, b"empty", errno.ESTALE),
+        (b"file", b"full", RENAME_EXCHANGE, b"full", 0),
+    ],
+)
+def test_a_rename_is_judged_as_rename_2_would(
+    bench: Bench, source: bytes, target: bytes, flags: int, replaced: bytes, number: int
+) -> None:
+    modes = {b"file": FILE, b"other": FILE, b"empty": FOLDER, b"full": FOLDER}
+    made = {name: bench.make(name, mode=mode) for name, mode in modes.items()}
+    inodes = {name: operation.create.inode for name, operation in made.items()}
+    bench.commit(*made.values(), bench.make(b"inside", inodes[b"full"]))
+    before = bench.tree()
+    rename = bench.move(inodes[source], (1, source), (1, target), flags=flags, replaced_inode=inodes[replaced])
+    (outcome,) = bench.commit(rename, compare_and_set=True)
+    assert (outcome.outcome, outcome.errno) == (submit_pb2.MISSED if number else submit_pb2.APPLIED, number)
+    assert (bench.tree() == before) == bool(number)
+
+
+def test_a_small_content_that_became_a_version_was_changed(bench: Bench) -> None:
+    """A version and an inline content are told apart in both directions, and no write replaces the other unseen."""
+    made = bench.make(b"notes", data=b"small")
+    bench.commit(made)
+    late = bench.write(made.create.inode, b"small", b"late")
+    (version,) = put_versions(bench.alice, bench.store.feed_id, 1, [ALICE], inode=made.create.inode)
+    assert words(bench.commit(late, compare_and_set=True)) == ["MISSED"]
+    for data, outcome in ((b"first", "APPLIED"), (b"second", "MISSED")):
+        write = bench.write(made.create.inode, b"", data)
+        write.expectations[0].content.CopyFrom(feed_pb2.ExpectedContent(inode=made.create.inode, version_id=version))
+        assert words(bench.commit(write, compare_and_set=True)) == [outcome]

@@ -1,15 +1,20 @@
 """What another member's program signs, whatever it says: nobody else's things change hands, and work goes on."""
 
 import os
+from functools import partial
 
 import pytest
+from cryptography import x509
+from cryptography.hazmat.primitives.serialization import Encoding
 from support.catalogs import TestFederation, operation_id, put, tree_of
 from support.forgers import Forger
 
 from collective.catalog import Catalog, datastores
-from collective.catalog.entries.entry import store_feed_id
-from collective.catalog.feeds.store_keys import members_without_key
-from collective.core.errors import Refused
+from collective.catalog.entries.entry import key_name_of, member_feed_id, store_feed_id
+from collective.catalog.feeds.store_keys import members_without_key, wrap_for
+from collective.catalog.state.members import signing_public_key
+from collective.core.errors import Corrupt, Refused
+from collective.identity import ComponentKind, MemberAuthority, generate_leaf_key
 from collective.wire import feed_pb2
 
 
@@ -147,9 +152,6 @@ def test_a_body_that_says_nothing_ends_no_feed(forger: Forger, alice: Catalog) -
 
 def test_a_sealed_part_that_says_nothing_ends_no_feed_and_no_care(forger: Forger, alice: Catalog, bob: Catalog) -> None:
     """Of a DataStore that others may read: they pass it over, alike, and their own work goes on."""
-    from collective.catalog.entries.entry import key_name_of
-    from collective.catalog.feeds.store_keys import wrap_for
-
     key, feed_id = os.urandom(32), os.urandom(32)
     forger.define(feed_id=feed_id, path=b"/music", key_name=key_name_of(key))
     for catalog in (alice, bob):
@@ -226,3 +228,92 @@ def test_a_damaged_signing_certificate_ends_no_feed(forger: Forger, alice: Catal
     forger.define(path=b"/music")
     forger.tell()
     assert alice.reader.tree.datastore_at(b"/music")[0].owner == forger.domain
+
+
+def refusals(catalog: Catalog) -> list[str]:
+    return catalog.database.column("SELECT reason FROM refused_operations ORDER BY seq, number")
+
+
+def test_only_its_owner_hands_out_a_datastores_key(forger: Forger, alice: Catalog, bob: Catalog) -> None:
+    """A wrap under the same key name would replace the real one."""
+    store, before = alice.reader.datastores()[0], bob.database.rows("SELECT * FROM wraps")
+    wrap = wrap_for(
+        store.feed_id, os.urandom(32), bob.own_domain, bob.writer.own.wrapping_key.public_key().public_bytes_raw()
+    )
+    wrap.key_name = store.key_name
+    forger.say(forger.operation(key_wrap=wrap))
+    forger.tell(bob)
+    assert refusals(bob) == ["a key for a DataStore that is not the writer's"]
+    assert bob.database.rows("SELECT * FROM wraps") == before
+
+
+def test_statements_beyond_their_limits_are_skipped(forger: Forger, alice: Catalog) -> None:
+    store = alice.reader.datastores()[0].feed_id
+    grant = partial(feed_pb2.Grant, id=bytes(16), subject="*@*.collective", path=b"/x", rights=[feed_pb2.READ])
+    invite = partial(feed_pb2.Invite, id=bytes(16), public_key=bytes(32), tag=bytes(32), terms=b"terms")
+    wrap = partial(feed_pb2.KeyWrap, feed_id=store, key_name=bytes(32), recipient_key=bytes(32), recipient="a.b.c")
+    cases = [
+        ({"grant": grant(path=b"x")}, "no path"),
+        ({"grant": grant(path=b"/a" * 513)}, "no path"),
+        ({"grant": grant(valid_until_milliseconds=1 << 60)}, "after the year 9999"),
+        ({"grant": grant(rights=[99])}, "rights of a later version"),
+        ({"grant": grant(rights=[feed_pb2.READ] * 300_000)}, "too much for one statement"),
+        ({"invite": invite(tag=b"short")}, "a broken invite"),
+        ({"invite": invite(terms=bytes(9000))}, "a broken invite"),
+        ({"key_wrap": wrap(wrapped=bytes(300))}, "a wrapped key of 300 bytes"),
+        ({"holding": feed_pb2.Holding(feed_id=store, followed_seq=1 << 63)}, "a head that no feed can have"),
+    ]
+    forger.say(*(forger.operation(**change) for change, _ in cases), forger.operation(grant=grant()))
+    forger.say(forger.operation(invite=invite()))
+    forger.tell(alice)
+    for reason, (_, expected) in zip(refusals(alice), cases, strict=True):
+        assert expected in reason
+
+
+def test_only_a_members_own_signing_certificate_signs_its_feeds(forger: Forger, alice: Catalog) -> None:
+    federation, now = forger.federation, forger.federation.clock.wall()
+    ca_der = alice.database.value("SELECT ca FROM members WHERE domain = ?", forger.domain)
+    authority = MemberAuthority(
+        x509.load_der_x509_certificate(ca_der), federation.ca_keys["mallory"], federation.authority.certificate
+    )
+    of_a_node = authority.issue(ComponentKind.NODE, "node-02", generate_leaf_key().public_key(), now)
+    for certificate in (of_a_node, alice.writer.own.signing_certificate):
+        der = certificate.public_bytes(Encoding.DER)
+        forger.say(forger.operation(signing_key=feed_pb2.SigningKey(certificate=der)))
+        with pytest.raises(Corrupt):
+            signing_public_key(der, ca_der, forger.domain)
+    with pytest.raises(Corrupt, match="is for signing of mallory"):
+        signing_public_key(forger.certificate, ca_der, alice.own_domain)
+    forger.tell(alice)
+    assert [" is for " in reason for reason in refusals(alice)] == [True, True]
+
+
+def test_the_root_feed_brings_back_no_removed_member_and_no_earlier_ca(federation: TestFederation) -> None:
+    alice, now = federation.catalogs["alice"], federation.clock.wall()
+
+    def admit(domain: str, generation: int, feed_id: bytes = b"") -> bytes:
+        ca = federation.authority.sign_member(domain, MemberAuthority.create_request(domain)[1], now)
+        der = ca.public_bytes(Encoding.DER)
+        admission = feed_pb2.AdmitMember(
+            member_domain=domain,
+            ca_certificate=der,
+            generation=generation,
+            member_feed_id=feed_id or member_feed_id(der),
+        )
+        alice.writer.append_root([feed_pb2.RootOperation(id=operation_id(), admit_member=admission)])
+        return der
+
+    def known(domain: str) -> tuple[bytes, int] | None:
+        return alice.database.row("SELECT ca, removed FROM members WHERE domain = ?", domain)
+
+    dave = "dave.media.collective"
+    admit(dave, 1, alice.writer.own_member_feed()[::-1])
+    assert known(dave) is None, "a member feed is named after the first CA"
+    admit(dave, 1)
+    second = admit(dave, 2)
+    admit(dave, 1)
+    assert known(dave) == (second, 0)
+    removal = feed_pb2.RemoveMember(member_domain=dave)
+    alice.writer.append_root([feed_pb2.RootOperation(id=operation_id(), remove_member=removal)])
+    admit(dave, 3)
+    assert known(dave) == (second, 1)

@@ -7,7 +7,17 @@ from functools import partial
 from itertools import pairwise
 
 import pytest
-from support.catalogs import TestFederation, commit_path, operation_id, plan_path, put, put_versions, state_of, steps
+from support.catalogs import (
+    TestFederation,
+    a_layout,
+    commit_path,
+    operation_id,
+    plan_path,
+    put,
+    put_versions,
+    state_of,
+    steps,
+)
 
 from collective.catalog import Catalog, datastores
 from collective.catalog.commit import inode_numbers, outbox
@@ -17,6 +27,7 @@ from collective.catalog.recovery.late_answers import note_unanswered
 from collective.catalog.requests import versions
 from collective.catalog.requests.removed import list_removed
 from collective.catalog.retention import release
+from collective.catalog.retention.conditions import deletion_waits_for
 from collective.catalog.retention.needed_chunks import Garbage, find_unneeded
 from collective.catalog.retention.release import GivenUp, Rule
 from collective.catalog.retention.running_time import DAY_SECONDS, note_running
@@ -202,7 +213,7 @@ def test_what_nothing_ever_named_is_released_after_a_day(federation: TestFederat
     assert look() == 5000
 
 
-@pytest.mark.parametrize("obstacle", ["unanswered", "returned", "staged"])
+@pytest.mark.parametrize("obstacle", ["unanswered", "returned", "staged", "forked", "unread", "unverified"])
 def test_nothing_is_given_up_while_something_may_come(federation: TestFederation, store: bytes, obstacle: str) -> None:
     """A member that has not answered, entries that came back, changes that wait: any may name what would go."""
     alice = federation.catalogs["alice"]
@@ -219,8 +230,15 @@ def test_nothing_is_given_up_while_something_may_come(federation: TestFederation
             [submit_pb2.StagedOperation(operation=feed_pb2.TreeOperation(id=operation_id(alice.own_domain)))],
             now=0,
         ),
+        "forked": lambda: alice.database.execute("UPDATE feeds SET forked = 1 WHERE feed_id = ?", store),
+        "unread": lambda: alice.database.execute("UPDATE feeds SET opened_seq = seq - 1 WHERE feed_id = ?", store),
+        "unverified": lambda: alice.writer.mark_unverified(alice.writer.own_member_feed(), "it is behind"),
     }
+    unnamed = a_layout(members=[alice.own_domain])
+    alice.writer.append_store(store, feed_pb2.StorePublic(layouts=[unnamed]))
     obstacles[obstacle]()
+    assert bool(deletion_waits_for(alice.writer)) == (obstacle in ("unanswered", "returned", "unverified"))
+    assert release.release_unnamed(alice.writer, store, [unnamed.version_id]) == GivenUp()
     assert len(release.waits_for(alice.writer, store)) == 1
     assert give_up(alice, store, Rule(release.ALL_OF_THEM)) == GivenUp()
 

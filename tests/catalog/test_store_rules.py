@@ -2,6 +2,7 @@
 
 import errno
 from collections import Counter
+from collections.abc import Iterable
 from typing import Any
 
 import pytest
@@ -56,6 +57,14 @@ class Bob:
         change = feed_pb2.Rename(inode=number, from_parent=1, from_name=name, to_parent=1, to_name=new_name)
         return self.hand_in(rename=change, time_nanoseconds=made_ns)
 
+    def exchange(self, name: bytes, other: bytes) -> int:
+        inodes = {"inode": self.number(b"/safe/" + name), "replaced_inode": self.number(b"/safe/" + other)}
+        return self.hand_in(
+            rename=feed_pb2.Rename(
+                from_parent=1, from_name=name, to_parent=1, to_name=other, flags=RENAME_EXCHANGE, **inodes
+            )
+        )
+
     def label(self, path: bytes, value: bytes, name: bytes = b"user.note") -> int:
         return self.hand_in(set_xattr=feed_pb2.SetXattr(inode=self.number(path), name=name, value=value))
 
@@ -63,14 +72,17 @@ class Bob:
         return self.alice.reader.tree.resolve(path).number
 
     def hand_in(self, **change: object) -> int:
-        operation = feed_pb2.TreeOperation(id=operation_id(self.domain), **change)  # type: ignore[arg-type]
-        staged = [submit_pb2.StagedOperation(operation=operation)]
+        return self.hand_in_all([change])[0]
+
+    def hand_in_all(self, changes: Iterable[dict[str, Any]]) -> list[int]:
+        operations = (feed_pb2.TreeOperation(id=operation_id(self.domain), **change) for change in changes)
+        staged = [submit_pb2.StagedOperation(operation=operation) for operation in operations]
         now = self.federation.clock.wall()
-        ((outcome,), _) = commit_operations(
+        outcomes, _ = commit_operations(
             self.alice.writer, self.store, staged, actor_domain=self.domain, now=now, compare_and_set=True
         )
-        assert (outcome.outcome == submit_pb2.APPLIED) == (outcome.errno == 0)
-        return outcome.errno
+        assert all((one.outcome == submit_pb2.APPLIED) == (one.errno == 0) for one in outcomes)
+        return [one.errno for one in outcomes]
 
 
 def limited(catalog: Catalog, **limits: object) -> Catalog:
@@ -214,16 +226,7 @@ def test_who_wrote_a_file_cannot_give_it_a_name_to_remove_it_by(federation: Test
     put(alice, b"/safe/index.8")
     assert owner.rename(b"index.8", b"photo.jpg") == 0
     put(alice, b"/safe/index.9")
-    exchange = feed_pb2.Rename(
-        inode=owner.number(b"/safe/photo.jpg"),
-        from_parent=1,
-        from_name=b"photo.jpg",
-        to_parent=1,
-        to_name=b"index.9",
-        replaced_inode=owner.number(b"/safe/index.9"),
-        flags=RENAME_EXCHANGE,
-    )
-    assert owner.hand_in(rename=exchange) == errno.EPERM
+    assert owner.exchange(b"photo.jpg", b"index.9") == errno.EPERM
     move(alice, b"/safe/new/photo", b"/safe/photo")
 
 
@@ -456,3 +459,46 @@ def test_checking_many_removals_keeps_few_inodes_and_judges_the_last(
     at_bob, now = bob.reader.store(store.feed_id), federation.clock.wall()
     with pytest.raises(Refused):
         list(store_rules.check_removals(bob.writer, at_bob, [*queued, removals[0]], now))
+
+
+def test_an_exchange_moves_no_old_file_and_gives_none_a_name_to_remove_it_by(federation: TestFederation) -> None:
+    alice = limited(federation.catalogs["alice"], append_only=True)
+    put(alice, b"/safe/old", b"evidence")
+    federation.clock.advance(3600)
+    bob = Bob(federation, alice)
+    assert (bob.make(b"one", 3), bob.make(b"two", 3), bob.make(b"nonce")) == (0, 0, 0)
+    assert bob.exchange(b"one", b"old") == bob.exchange(b"nonce", b"one") == errno.EPERM
+    assert bob.exchange(b"one", b"two") == 0
+
+
+@pytest.mark.parametrize("marker", [b"config", b"data"])
+def test_half_a_repository_has_no_housekeeping_files(federation: TestFederation, marker: bytes) -> None:
+    alice = limited(federation.catalogs["alice"], append_only=True)
+    for name in (marker, b"index.7"):
+        put(alice, b"/safe/" + name)
+    with pytest.raises(Refused, match="append-only"):
+        remove(alice, b"/safe/index.7")
+
+
+def test_a_kept_file_is_not_overwritten_through_its_housekeeping_name(federation: TestFederation) -> None:
+    alice = limited(federation.catalogs["alice"], append_only=True)
+    for name in (b"config", b"data", b"index.7"):
+        put(alice, b"/safe/" + name)
+    bob = Bob(federation, alice)
+    assert bob.write(b"/safe/index.7", 3) == 0
+    assert (bob.link(b"/safe/index.7", b"photo"), bob.write(b"/safe/index.7", 4)) == (0, errno.EPERM)
+
+
+def test_a_file_is_kept_from_its_completion_within_a_batch(federation: TestFederation) -> None:
+    alice = limited(federation.catalogs["alice"], append_only=True)
+    bob = Bob(federation, alice)
+    assert bob.make(b"photo") == 0
+    writes = (
+        feed_pb2.SetContent(
+            inode=bob.number(b"/safe/photo"),
+            content=feed_pb2.Content(size_bytes=1, inline=data),
+            provisional=data < b"2",
+        )
+        for data in (b"1", b"2", b"3")
+    )
+    assert bob.hand_in_all({"set_content": write} for write in writes) == [0, 0, errno.EPERM]

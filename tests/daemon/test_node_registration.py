@@ -5,16 +5,22 @@ from dataclasses import replace
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any, cast
+from unittest.mock import Mock
 
 import pytest
+from cryptography.hazmat.primitives.serialization import Encoding
 from simulation.loop import VirtualLoop
+from support.catalogs import FEDERATION, TestFederation
 from support.clocks import ManualClock
 
-from collective.core.address import parse_address
+from collective.core.address import FederatedAddress, parse_address
 from collective.core.errors import Refused, Unreachable
 from collective.core.observe import Observer
 from collective.daemon import node_registration
 from collective.daemon.node_registration import PATIENCE_SECONDS, Registration, fixed_places
+from collective.identity import ComponentKind, PeerIdentity
+from collective.net.methods import Caller
+from collective.transfer.api.federation import FederationService
 from collective.wire import control_pb2
 
 
@@ -104,3 +110,24 @@ def test_a_node_registers_again_when_its_address_changes(monkeypatch: pytest.Mon
         runner.run(move())
     assert published == ["192.0.2.5:8003", "192.0.2.6:8003"]
     assert found == ["192.0.2.1:8001"] * 2
+
+
+async def test_a_node_registers_and_renews_only_as_itself(tmp_path: Path) -> None:
+    federation = TestFederation(tmp_path)
+    catalog, own, nodes, renew = federation.add("alice"), federation.keys["alice"], Mock(), Mock()
+    service = FederationService(
+        catalog, nodes, Mock(policy_epoch=1), own.signing_certificate, renew, Mock(), [], Mock()
+    )
+    node = FederatedAddress("node-02", catalog.own_domain)
+    caller = Caller(PeerIdentity(node, catalog.own_domain, FEDERATION, ComponentKind.NODE, frozenset(), bytes(32)))
+    with pytest.raises(Refused, match="registers as node-03"):
+        await service.register_node(
+            caller, control_pb2.RegisterNodeRequest(federated_address=f"node-03@{catalog.own_domain}")
+        )
+    assert not nodes.register.called
+    other = own.signing_certificate.public_bytes(Encoding.DER)
+    request = control_pb2.RegisterNodeRequest(federated_address=str(node), certificate=other)
+    with pytest.raises(Refused, match="does not call with"):
+        await service.register_node(caller, request)
+    assert not renew.called
+    federation.close()

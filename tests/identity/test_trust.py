@@ -167,6 +167,19 @@ class TestTrustStore:
         with pytest.raises(Refused, match="removed"):
             running.verify(after, [new], now=federation.now)
 
+    def test_members_that_a_home_leaves_out(self, federation: Any) -> None:
+        """By `federation.trusted_domains` at a coordinator, by its coordinator's list at a node; never the own one."""
+        coordinator, node, bob = federation.trust(), federation.trust(), "bob.collective.local"
+        coordinator.limit_to(["carol.collective.local"])
+        node.set_untrusted([bob, node.own_domain], [])
+        for store in (coordinator, node):
+            with pytest.raises(Refused, match="not among those"):
+                store.verify(federation.leaf("bob"), now=federation.now)
+            with pytest.raises(Refused, match="does not trust"):
+                store.check_may_call(bob)
+            for name in ("alice", "carol"):
+                assert store.verify(federation.leaf(name), now=federation.now)
+
     def test_revoked(self, federation: Any) -> None:
         """One leaf is void, the member's others are not."""
         store, lost, kept = federation.trust(), federation.leaf("bob"), federation.leaf("bob")
@@ -307,6 +320,37 @@ class TestTrustStoreConstraints:
             federation.trust().add_member(federation.root.certificate)
         with pytest.raises(Refused, match="not a member CA"):
             federation.trust().add_member(federation.leaf("bob"))
+
+    @pytest.mark.parametrize(
+        ("path_length", "bound_to", "is_critical", "reason"),
+        [
+            (1, "bob.collective.local", True, "may make further CAs"),
+            (0, "collective.local", True, "not bound to the names"),
+            (0, "bob.collective.local", False, "not bound to the names"),
+        ],
+    )
+    def test_a_ca_with_wider_constraints(
+        self, federation: Any, path_length: int, bound_to: str, is_critical: bool, reason: str
+    ) -> None:
+        real = federation.members["bob"].certificate
+        times = real.not_valid_before_utc, real.not_valid_after_utc
+        builder = x509.CertificateBuilder(real.issuer, real.subject, real.public_key(), 1, *times)
+        for extension in federation_extensions("collective.local", "bob.collective.local"):
+            builder = builder.add_extension(extension, critical=False)
+        names = x509.NameConstraints([x509.DNSName(bound_to), x509.RFC822Name(bound_to)], None)
+        builder = builder.add_extension(names, is_critical).add_extension(
+            x509.BasicConstraints(True, path_length), True
+        )
+        with pytest.raises(Refused, match=reason):
+            federation.trust().add_member(builder.sign(federation.root.key, None))
+
+    def test_an_address_outside_the_certificates_member(self, federation: Any) -> None:
+        """Rights go by the address, the CA is chosen by the member."""
+        address = parse_address("coord@alice.collective.local")
+        extensions = federation_extensions("collective.local", "bob.collective.local", ComponentKind.NODE, address)
+        names = [x509.RFC822Name(str(address)), x509.DNSName(address.dns_name())]
+        with pytest.raises(Refused, match="does not lie in its member"):
+            trust.read_identity(federation.forge(federation.members["bob"], names, extensions))
 
     def test_a_flood_of_intermediates(self, federation: Any) -> None:
         presented = [federation.members["bob"].certificate] * 9

@@ -19,10 +19,13 @@ from collective.chunks import EncryptedChunk, compute_layout_hash, derive_chunk_
 from collective.core.address import FederatedAddress
 from collective.core.errors import CollectiveError, Conflict, Corrupt, Full, NotFound, Refused, Unreachable
 from collective.identity import ComponentKind, generate_signing_key
+from collective.identity.tickets import open_ticket
 from collective.net.data.requests import DataReply
+from collective.net.data.responses import DataCaller
 from collective.transfer.content.small_chunks import ask_present
 from collective.transfer.nodes.service import node_handlers
 from collective.transfer.nodes.ticket_issuer import TicketIssuer
+from collective.transfer.nodes.ticket_sessions import TicketSessions
 from collective.transfer.replicas.forwarding import RemoteCopies
 from collective.wire import lane_pb2
 
@@ -296,6 +299,11 @@ async def test_tickets_open_what_they_say_and_nothing_else(world: World) -> None
             await connection.present(bad, layout)
         assert isinstance(caught.value, Refused), bad
 
+    upload, _ = node.office.upload(carol, STORE_ID, CHUNK)
+    for signed, shown in ((good, None), (upload, layout)):
+        with pytest.raises(Refused, match="for another layout"):
+            await connection.present(signed, shown)
+
     several, _ = node.office.read(carol, b"another layout's hash, 32 bytes!", layout.layout_hash)
     assert await connection.present(several, layout)
 
@@ -351,6 +359,20 @@ async def test_readers_go_on_when_their_ticket_is_voided(world: World) -> None:
         assert b"".join(parts) == content
     assert not fetcher.tracker.backed_off
     await fetcher.close()
+
+
+async def test_a_ticket_ends_also_on_the_connection_that_has_presented_it(world: World) -> None:
+    node, clock = await world.node("alice"), ManualClock(CLOCK.wall())
+    signed, _ = node.office.upload(world.client.identity.member_domain, STORE_ID, CHUNK)
+    sessions, caller = TicketSessions(node.policy, clock), DataCaller(world.client.identity, Mock(), Mock())
+    handle = sessions.take_ticket(caller, lane_pb2.PresentRequest(signed_ticket=signed))
+    clock.advance(
+        open_ticket(signed, node.office.signing_key.public_key()).expires_milliseconds / 1000 - clock.wall() - 1
+    )
+    assert sessions.upload_scope(caller, handle)
+    clock.advance(2)
+    with pytest.raises(Refused, match="has ended"):
+        sessions.upload_scope(caller, handle)
 
 
 async def test_a_chunk_that_is_not_its_id_is_refused(world: World) -> None:

@@ -26,7 +26,7 @@ from collective.catalog import datastores
 from collective.catalog.commit import inode_numbers
 from collective.catalog.rights import revoke
 from collective.core.address import FederatedAddress
-from collective.core.errors import CollectiveError
+from collective.core.errors import CollectiveError, NotFound
 from collective.identity import ComponentKind, PeerIdentity, generate_signing_key
 from collective.net.methods import Caller, Handler
 from collective.transfer.api.federation import FederationService, for_member
@@ -259,3 +259,16 @@ def test_who_may_read_tells_them_apart(homes: Homes) -> None:
     assert one != other
     one, other = homes.ask("reader", "open_version", control_pb2.OpenVersionRequest())
     assert one != other
+
+
+def test_a_readable_version_opens_no_pages_of_another(homes: Homes) -> None:
+    home = homes.both[0]
+    secret = datastores.create_datastore(home.catalog.writer, b"/secret", 0, 1, {}).feed_id
+    (version,) = put_versions(home.catalog, secret, 1, [home.alice.domain])
+
+    def answer(store: bytes, version: bytes) -> Answer:
+        request = control_pb2.FetchPagesRequest(names=home.catalog.reader.committed_layout(store, version).pages)
+        return homes.runner.run(home.ask("reader", "fetch_pages", request))
+
+    assert answer(home.store, home.version) == ("FetchPagesReply", 1)
+    assert answer(secret, version) == (NotFound, "no such page in this version", "")
