@@ -28,6 +28,7 @@ from collective.catalog import Catalog, datastores
 from collective.catalog.entries.entry import key_name_of
 from collective.catalog.feeds.store_keys import wrap_for
 from collective.catalog.requests import versions
+from collective.catalog.requests.removed import list_removed
 from collective.catalog.snapshots.load import start_from
 from collective.catalog.state.snapshot_blocks import PUBLIC_TABLES, TREE_TABLES, Table, keep_blocks
 from collective.cli.datastore import _as_dict, _one_line
@@ -300,4 +301,28 @@ def test_a_device_that_there_is_not_hides_no_folder(ground: Ground, tmp_path: Pa
     for catalog in forger.federation.catalogs.values():
         assert b"/mallory/device" in tree_of(catalog)
         look_into(catalog)
+    forger.federation.close()
+
+
+def test_sizes_whose_sum_overflows_stop_no_report(ground: Ground, tmp_path: Path) -> None:
+    """SQLite's sum() fails beyond 63 bits."""
+    forger = ground.copy(tmp_path)
+    content = feed_pb2.Content(size_bytes=(1 << 62) - 1, version_id=VERSION.version_id)
+    changes: list[dict[str, Any]] = [{"create": feed_pb2.Create(parent=1, name=b"folder", inode=2, mode=0o040755)}]
+    for number in range(10, 20):
+        create = feed_pb2.Create(
+            parent=1 + number % 2, name=b"%d" % number, inode=number, mode=0o100644, content=content
+        )
+        changes.append({"create": create})
+    changes += [{"unlink": feed_pb2.Unlink(parent=2, name=b"%d" % number)} for number in range(11, 20, 2)]
+    changes.append({"unlink": feed_pb2.Unlink(parent=1, name=b"folder")})
+    operations = [feed_pb2.TreeOperation(id=operation_id("mallory"), **change) for change in changes]
+    public, encrypted = feed_pb2.StorePublic(layouts=[VERSION]), feed_pb2.StoreSealed(operations=operations)
+    forger.sign(STORE, public.SerializeToString(), encrypted=encrypted.SerializeToString(), store_key=KEY)
+    bob = forger.federation.catalogs["bob"]
+    before = told(bob)
+    forger.tell()
+    assert told(bob) == before
+    assert [item.path for item in list_removed(bob.writer, b"/", "")] == [b"/mallory/folder"]
+    look_into(bob)
     forger.federation.close()

@@ -616,7 +616,8 @@ def held_here(writer: FeedWriter, ignored: Set[str] = frozenset()) -> list[HeldH
     held = []
     for store in (one for one in writer.reader.datastores() if one.path == one.path_before):  # not deleted
         ((versions, size_bytes, alone, alone_bytes),) = writer.database.rows(
-            "SELECT count(*), sum(size_bytes), sum(alone), sum(alone * size_bytes) FROM (SELECT v.size_bytes,"
+            "SELECT count(*), CAST(total(size_bytes) AS INTEGER), sum(alone),"
+            " CAST(total(alone * size_bytes) AS INTEGER) FROM (SELECT v.size_bytes,"
             f" NOT {HELD_ELSEWHERE} AS alone FROM versions v CROSS JOIN feeds f USING (feed_id)"
             f" WHERE v.feed_id = ?3 AND NOT v.released AND {STATED_HERE} AND (f.opened_seq = 0 OR {LIVE})"
             f" AND v.version_id NOT IN ({SNAPSHOT_VERSIONS}) AND (?4 IS NULL OR NOT {_HELD_IN_SUCCESSOR})"

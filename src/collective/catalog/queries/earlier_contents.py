@@ -71,9 +71,9 @@ def earlier_contents(reader: Reader, store: DataStore) -> Iterator[EarlierConten
 def small_earlier_bytes(reader: Reader, store: DataStore) -> Counter[str]:
     """Bytes of inline earlier contents, by their writers' domains."""
     found: Counter[str] = Counter()
-    query = "SELECT actor, sum(size_bytes) FROM history WHERE store = ? AND version_id IS NULL GROUP BY actor"
+    query = "SELECT actor, total(size_bytes) FROM history WHERE store = ? AND version_id IS NULL GROUP BY actor"
     for actor, size in reader.database.rows(query, store.store_number):
-        found[member_of(actor)] += size
+        found[member_of(actor)] += int(size)
     return found
 
 

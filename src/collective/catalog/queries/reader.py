@@ -729,7 +729,7 @@ class Reader:
     def usage(self, store_id: bytes) -> tuple[int, int]:
         """(files, plain bytes) of a DataStore that is readable here; (0, 0) of others."""
         row = self.database.row(
-            "SELECT count(*), coalesce(sum(i.size_bytes), 0) FROM inodes i JOIN feeds f ON f.tree = i.store"
+            "SELECT count(*), CAST(total(i.size_bytes) AS INTEGER) FROM inodes i JOIN feeds f ON f.tree = i.store"
             " WHERE f.feed_id = ? AND (i.mode & ?) = ?",
             store_id,
             stat.S_IFMT(0xFFFF),

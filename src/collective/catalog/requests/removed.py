@@ -176,13 +176,13 @@ def _below(writer: FeedWriter, store: DataStore, number: int) -> tuple[int, int]
     """(files, plain bytes) that went with an inode, itself included."""
     ((files, size_bytes),) = writer.database.rows(
         "WITH RECURSIVE below(n) AS (VALUES(?3) UNION SELECT g.inode FROM below CROSS JOIN gone g ON g.parent = n"
-        f" WHERE g.store = ?1) SELECT {COUNT_FILES}, sum(h.size_bytes) FROM below CROSS JOIN gone g"
-        f" ON g.store = ?1 AND g.inode = n {_KEPT}",
+        f" WHERE g.store = ?1) SELECT {COUNT_FILES}, CAST(total(h.size_bytes) AS INTEGER)"
+        f" FROM below CROSS JOIN gone g ON g.store = ?1 AND g.inode = n {_KEPT}",
         store.store_number,
         store.feed_id,
         number,
     )
-    return files, size_bytes or 0
+    return files, size_bytes
 
 
 # ---------------------------------------------------------------- bringing back

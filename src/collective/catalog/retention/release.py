@@ -223,17 +223,17 @@ def would_end(writer: FeedWriter, store: DataStore, inodes: Sequence[int] | None
     """What giving up all earlier contents of these inodes (None: of all) would free; an estimate if copies share
     versions."""
     ((files, size_bytes),) = writer.database.rows(
-        f"SELECT {COUNT_FILES}, sum(CASE WHEN h.version_id IS NOT NULL"
+        f"SELECT {COUNT_FILES}, CAST(total(CASE WHEN h.version_id IS NOT NULL"
         " AND NOT EXISTS (SELECT 1 FROM inodes i WHERE i.version_id = h.version_id AND i.store = ?1)"
         " AND NOT EXISTS (SELECT 1 FROM history o WHERE o.version_id = h.version_id AND o.store = ?1"
-        " AND (o.replaced_change, o.inode) > (h.replaced_change, h.inode)) THEN h.size_bytes END)"
+        " AND (o.replaced_change, o.inode) > (h.replaced_change, h.inode)) THEN h.size_bytes END) AS INTEGER)"
         " FROM history h WHERE h.store = ?1 AND (?2 IS NULL OR h.inode IN (SELECT value FROM json_each(?2)))"
         f" AND (NOT ?3 OR {_IN_TRASH})",
         store.store_number,
         json.dumps(inodes) if inodes is not None else None,
         removed_only,
     )
-    return GivenUp(files, size_bytes or 0)
+    return GivenUp(files, size_bytes)
 
 
 # ---------------------------------------------------------------- giving up

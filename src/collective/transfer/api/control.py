@@ -23,6 +23,7 @@ from collective.catalog.permissions import has_expired, path_covers, rights_text
 from collective.catalog.purge import queued_changes
 from collective.catalog.queries.reader import Reader
 from collective.catalog.queries.space_used import earlier_bytes
+from collective.catalog.state.validation import MAX_COUNT
 from collective.core.address import FederatedAddress, member_domain, member_identity, parse_address
 from collective.core.errors import CollectiveError, Refused
 from collective.core.sizes import format_count
@@ -296,14 +297,15 @@ class ControlService:
         return [grant for grant in grants if grant.subject not in removed and not has_expired(grant, now)]
 
     def info(self, store: DataStore) -> control_pb2.DataStoreInfo:
-        """In a thread: files and copies are counted."""
+        """In a thread: files and copies are counted. Sums are capped, since an owner can claim any size for a file."""
         reader, writer = self.catalog.reader, self.catalog.writer
         info, counts = self._definition(store), self.catalog.file_counts.of(store.feed_id)
-        info.file_count, info.size_bytes = counts.files, counts.size_bytes
+        info.file_count, info.size_bytes = counts.files, min(counts.size_bytes, MAX_COUNT)
         info.versions_below_target = counts.versions_with_fewer(store.replicas, reader.active_members())
-        info.stored_bytes = counts.size_bytes + earlier_bytes(reader, store, writer.earlier_by_member)
+        info.stored_bytes = min(counts.size_bytes + earlier_bytes(reader, store, writer.earlier_by_member), MAX_COUNT)
         if store.readable:
-            info.used_by_member.update(writer.files_by_member.of(reader, store))
+            for member, used_bytes in writer.files_by_member.of(reader, store).items():
+                info.used_by_member[member] = min(used_bytes, MAX_COUNT)
         return info
 
     def _definition(self, store: DataStore) -> control_pb2.DataStoreInfo:
