@@ -10,14 +10,13 @@ A DataStore that cannot be read here, with one inside that can, is such a folder
 what leads to something readable, nothing else.
 """
 
-from collections.abc import Callable, Container, Sequence
+from collections.abc import Callable, Container, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from datetime import UTC, datetime
 
 from blake3 import blake3
 
 from collective.catalog.models import DataStore
-from collective.catalog.permissions import path_covers
 from collective.catalog.tree.operations import ROOT_NUMBER
 from collective.core.address import MAX_NAME_BYTES
 
@@ -66,12 +65,18 @@ def marked(path: bytes, mark: bytes) -> bytes:
     return folder + b"/" + name[: max(1, MAX_NAME_BYTES - len(mark))] + mark
 
 
+def _paths_above(path: bytes) -> Iterator[bytes]:
+    """The folders that lead to a path, the nearest first; without the root."""
+    while path := path.rpartition(b"/")[0]:
+        yield path
+
+
 def _paths_shown(stores: Sequence[DataStore], own_domain: str) -> dict[bytes, bytes]:
     """Feed id -> path in the joined tree, of DataStores sorted by who was first here."""
     own_paths = {store.path for store in stores if store.owner == own_domain}
     shown: dict[bytes, bytes] = {}
     taken: set[bytes] = set()
-    before: list[DataStore] = []
+    before: dict[bytes, list[DataStore]] = {}  # by path
     for store in stores:
         if store.is_hidden:
             shown[store.feed_id] = store.path
@@ -79,16 +84,15 @@ def _paths_shown(stores: Sequence[DataStore], own_domain: str) -> dict[bytes, by
         path, owners = store.path, {store.owner}
         if store.adopts:  # it takes the old one's place, also inside another DataStore of the removed member
             owners |= {old.owner for old in stores if old.is_hidden and old.is_orphaned and old.path == path}
-        if store.owner != own_domain and (
-            path in own_paths or any(path_covers(other.path, path) for other in before if other.owner not in owners)
-        ):
+        covering = (other for above in (path, *_paths_above(path)) for other in before.get(above, ()))
+        if store.owner != own_domain and (path in own_paths or any(other.owner not in owners for other in covering)):
             path = marked(path, b"@" + store.owner.encode())
         if path in taken:  # one owner's second with the same path
             path = marked(path, b"-" + store.feed_id.hex()[:8].encode())
         taken.add(path)
         shown[store.feed_id] = path
-        if not (store.is_orphaned and any(other.adopts and other.path == store.path for other in before)):
-            before.append(store)  # else the paths below it are its adopter's
+        if not (store.is_orphaned and any(other.adopts for other in before.get(store.path, ()))):
+            before.setdefault(store.path, []).append(store)  # else the paths below it are its adopter's
     return shown
 
 
@@ -101,10 +105,12 @@ def join(
     and whether a file has the next one.
     """
     joined = Namespace(synthetic={ROOT_INO}, shown=_paths_shown(stores, own_domain))
+    attached: dict[bytes, DataStore] = {}  # by the path shown
     # outer ones first, so that inner ones find them
     for store in sorted(stores, key=lambda one: len(joined.shown[one.feed_id])):
         if not store.is_deleted:
-            _attach(joined, stores, store, walk, gives_way=store.owner != own_domain)
+            _attach(joined, attached, store, walk, gives_way=store.owner != own_domain)
+            attached.setdefault(joined.shown[store.feed_id], store)
     for ino, store in joined.roots.items():
         if not store.readable and _keep_readable(joined, ino):
             joined.synthetic.add(ino)
@@ -125,7 +131,7 @@ def _keep_readable(joined: Namespace, ino: int) -> bool:
 
 def _attach(
     joined: Namespace,
-    stores: Sequence[DataStore],
+    attached: Mapping[bytes, DataStore],
     store: DataStore,
     walk: Callable[[DataStore, Sequence[bytes]], tuple[int, int, bool]],
     *,
@@ -133,27 +139,14 @@ def _attach(
 ) -> None:
     """`gives_way`: a folder on its path gets the owner's suffix where it would hide a file."""
     shown = joined.shown[store.feed_id]
-    outer = [
-        other
-        for other in stores
-        if other.feed_id != store.feed_id
-        and joined.shown[other.feed_id] != shown
-        and path_covers(joined.shown[other.feed_id], shown)
-        and located(other, ROOT_NUMBER) in joined.roots
-    ]
-    if outer:
-        nearest = max(outer, key=lambda other: len(joined.shown[other.feed_id]))
-        base = joined.shown[nearest.feed_id]
-        names = shown[len(base) :].strip(b"/").split(b"/")
-        depth, parent, meets_file = walk(nearest, names[:-1])
-        if meets_file and gives_way:
-            beside = marked(b"/".join([base, *names[: depth + 1]]), b"@" + store.owner.encode())
-            joined.shown[store.feed_id] = b"/".join([beside, *names[depth + 1 :]])
-            _attach(joined, stores, store, walk, gives_way=False)
-            return
-    else:
-        base, parent, depth = b"", ROOT_INO, 0
-        names = shown.strip(b"/").split(b"/")
+    base = next((above for above in _paths_above(shown) if above in attached), b"")
+    names = shown[len(base) :].strip(b"/").split(b"/")
+    depth, parent, meets_file = walk(attached[base], names[:-1]) if base else (0, ROOT_INO, False)
+    if meets_file and gives_way:
+        beside = marked(b"/".join([base, *names[: depth + 1]]), b"@" + store.owner.encode())
+        joined.shown[store.feed_id] = b"/".join([beside, *names[depth + 1 :]])
+        _attach(joined, attached, store, walk, gives_way=False)
+        return
     for index in range(depth, len(names) - 1):
         ino = _synthetic_ino(base + b"/" + b"/".join(names[: index + 1]))
         parent = joined.children.setdefault(parent, {}).setdefault(names[index], ino)
