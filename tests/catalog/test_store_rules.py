@@ -441,6 +441,13 @@ def test_an_attribute_name_that_listxattr_cannot_return_is_refused(federation: T
     assert (bob.label(b"/safe", b"", name), bob.label(b"/safe", b"")) == (errno.EINVAL, 0)
 
 
+def test_a_link_that_no_file_system_takes_is_refused(federation: TestFederation) -> None:
+    bob = Bob(federation, limited(federation.catalogs["alice"]))
+    for target, number in ((b"a\0b", errno.EINVAL), (b"a" * 4096, errno.EINVAL), (b"a" * 4095, 0)):
+        link = feed_pb2.Create(parent=1, name=b"link", inode=next(bob.numbers), mode=0o120777, symlink_target=target)
+        assert bob.hand_in(create=link) == number
+
+
 def test_checking_many_removals_keeps_few_inodes_and_judges_the_last(
     federation: TestFederation, monkeypatch: pytest.MonkeyPatch
 ) -> None:

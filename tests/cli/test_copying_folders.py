@@ -4,6 +4,7 @@ import errno
 import json
 import os
 import shlex
+import sqlite3
 import stat
 import struct
 import subprocess
@@ -11,6 +12,7 @@ import sys
 import tempfile
 import time
 from collections.abc import Callable, Iterator
+from contextlib import closing
 from datetime import UTC, datetime
 from itertools import takewhile
 from pathlib import Path
@@ -721,6 +723,19 @@ def test_get_replaces_no_pipe_or_device_that_it_is_named(library: Library, sourc
     os.mkfifo(source / "pipe")
     assert "stdout" in str(library.run("get", "/media/film", source / "pipe", fails=True).exception)
     assert (source / "pipe").is_fifo()
+
+
+def test_get_goes_on_after_a_link_or_attribute_with_nul(library: Library, source: Path, tmp_path: Path) -> None:
+    """Owners of earlier versions took them from any writer."""
+    (source / "film").write_text("content")
+    os.setxattr(source / "film", "user.note", b"text")
+    (source / "link").symlink_to("film")
+    library.run("put", source, "/media/all")
+    with closing(sqlite3.connect(library.home / "catalog.db")) as database, database:
+        database.execute("UPDATE inodes SET symlink_target = ? WHERE symlink_target IS NOT NULL", [b"a\0b"])
+        database.execute("UPDATE xattrs SET name = ?", [b"user.a\0b"])
+    assert len(library.told("get", "/media/all", tmp_path / "back")["notes"]) == 2
+    assert os.listdir(tmp_path / "back") == ["film"]
 
 
 def test_a_destination_with_a_slash_is_a_folder(library: Library, source: Path) -> None:

@@ -37,7 +37,7 @@ from collective.catalog.holdings import earlier_held
 from collective.catalog.models import DataStore
 from collective.catalog.queries.committed_tree import check_readable
 from collective.catalog.state.validation import ID_BYTES, check_layout
-from collective.catalog.tree.operations import MAX_NUMBER
+from collective.catalog.tree.operations import MAX_NUMBER, MAX_TARGET_BYTES
 from collective.core.errors import Refused
 from collective.core.layout import VersionLayout, bytes_beyond, encrypted_holes_bytes
 from collective.core.sizes import KIB, by_size
@@ -263,8 +263,11 @@ class Batch:
     def _accept(self, change: Change) -> Refusal | None:
         """Take up a change that is allowed and fits, unless its version or the DataStore's limits forbid it."""
         content, xattr = content_of(change.operation), change.operation.set_xattr
-        if b"\0" in xattr.name and not xattr.removed:  # not a rule of the tree: older entries may have such names
+        target = change.operation.create.symlink_target
+        if b"\0" in xattr.name and not xattr.removed:  # no rules of the tree: older entries may break them
             return "an extended attribute's name contains NUL", errno.EINVAL
+        if b"\0" in target or len(target) > MAX_TARGET_BYTES:
+            return "a link's target contains NUL or is too long", errno.EINVAL
         if not content.version_id:
             change.ClearField("layout")
         elif content.version_id in self._released:  # its chunks may be deleted everywhere

@@ -23,6 +23,7 @@ RENAME_NO_REPLACE = 1
 RENAME_EXCHANGE = 2
 MAX_DEPTH = 1024  # no path is deeper; also what a walk to the root may take
 MAX_XATTR_BYTES = 65_536
+MAX_TARGET_BYTES = 4095  # of a symbolic link
 MAX_NUMBER = 1 << 40  # inode numbers share st_ino with 24 bits of prefix
 _KINDS = (stat.S_IFREG, stat.S_IFDIR, stat.S_IFLNK, stat.S_IFIFO, stat.S_IFSOCK, stat.S_IFCHR, stat.S_IFBLK)
 

@@ -253,6 +253,8 @@ class _Copy:
                 self._total_bytes += node.size_bytes
         elif stat.S_ISCHR(node.mode) or stat.S_ISBLK(node.mode):
             self._result.left_out.add("device files are left out", target)  # made by root, they would open its disks
+        elif b"\0" in (node.symlink_target or b""):
+            self._result.left_out.add("links whose target contains NUL are left out", target)
         else:
             _make_special(node, target, self._taken)
             self._result.links += stat.S_ISLNK(node.mode)
@@ -312,9 +314,10 @@ class _Copy:
     def _attributes(self, node: Node, target: Path) -> Mapping[bytes, bytes]:
         """The extended attributes in `user.`. The others grant rights that are specific to one machine."""
         found = self._tree.xattrs(node.ino)
-        if any(not name.startswith(b"user.") for name in found):
+        kept = {name: value for name, value in found.items() if name.startswith(b"user.") and b"\0" not in name}
+        if len(kept) < len(found):
             self._result.left_out.add("copied without access lists and attributes of the system", target)
-        return {name: value for name, value in found.items() if name.startswith(b"user.")}
+        return kept
 
     async def _link(self, node: Node, target: Path, progress: Progress) -> None:
         """Create a hard link. If the file's first name could not be written, fetch the file under this one."""

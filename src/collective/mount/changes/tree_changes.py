@@ -13,7 +13,7 @@ from typing import Protocol
 
 from collective.catalog.commit.preconditions import expectation_of
 from collective.catalog.models import DataStore, Node
-from collective.catalog.tree.operations import ROOT_NUMBER
+from collective.catalog.tree.operations import MAX_TARGET_BYTES, ROOT_NUMBER
 from collective.core.address import MAX_NAME_BYTES
 from collective.core.bounded_map import BoundedMap
 from collective.core.errors import CollectiveError, NotFound
@@ -37,7 +37,6 @@ from collective.mount.writeback.pipeline import WriteBack
 from collective.mount.writeback.sqlite_journal import LOG_SUFFIX
 from collective.wire import feed_pb2
 
-MAXIMUM_TARGET_BYTES = 4095
 MOST_NOT_EMPTY = 256  # directories that programs are emptying at one time
 DOT_LOCK = b".lock"  # after a file's name, that of its lock file
 SEEN_POLLS = 200
@@ -93,7 +92,7 @@ class TreeChanges:
 
     async def make(self, parent_ino: int, name: bytes, new: NewInode, *, exclusive: bool = True) -> Node:
         """Create, mkdir, mknod, symlink. Raises: EEXIST, ENOENT, …"""
-        if len(new.symlink_target) > MAXIMUM_TARGET_BYTES:
+        if len(new.symlink_target) > MAX_TARGET_BYTES:
             raise OSError(errno.ENAMETOOLONG, "a link's target has 4095 bytes at most")
         if is_trash(parent_ino):
             beside = self._places.take_late_note(parent_ino, name, exclusive=exclusive)

@@ -9,6 +9,7 @@ from collective.catalog import Catalog, Node
 from collective.catalog.retention import pins
 from collective.catalog.retention.popular import popular_files
 from collective.catalog.retention.surplus_copies import Version
+from collective.catalog.state.validation import MAX_COUNT
 from collective.core.errors import NotFound, Refused
 from collective.core.sizes import format_size
 from collective.net.methods import Caller
@@ -84,10 +85,10 @@ class PinService:
             row = reply.pins.add(path=one.path, owner=one.store.owner, reason=reason)
             for _, size_bytes in pins.pinned_versions(self.catalog.writer, one):
                 row.files += 1
-                row.size_bytes += size_bytes
+                row.size_bytes = min(row.size_bytes + size_bytes, MAX_COUNT)  # an owner can claim any size
             for version_id, size_bytes in pins.missing_versions(self.catalog.writer, one):
                 row.missing_files += 1
-                row.missing_bytes += size_bytes
+                row.missing_bytes = min(row.missing_bytes + size_bytes, MAX_COUNT)
                 row.reason = row.reason or self.kept.reasons.get(version_id, "")
             excess_bytes = 0 if row.reason else row.missing_bytes - free_bytes
             if excess_bytes > 0 and excess_bytes > pins.missing_hole_bytes(self.catalog.writer, one):
