@@ -725,7 +725,9 @@ def test_get_replaces_no_pipe_or_device_that_it_is_named(library: Library, sourc
     assert (source / "pipe").is_fifo()
 
 
-def test_get_goes_on_after_a_link_or_attribute_with_nul(library: Library, source: Path, tmp_path: Path) -> None:
+def test_a_restore_and_get_go_on_after_a_link_or_attribute_with_nul(
+    library: Library, source: Path, tmp_path: Path
+) -> None:
     """Owners of earlier versions took them from any writer."""
     (source / "film").write_text("content")
     os.setxattr(source / "film", "user.note", b"text")
@@ -734,6 +736,8 @@ def test_get_goes_on_after_a_link_or_attribute_with_nul(library: Library, source
     with closing(sqlite3.connect(library.home / "catalog.db")) as database, database:
         database.execute("UPDATE inodes SET symlink_target = ? WHERE symlink_target IS NOT NULL", [b"a\0b"])
         database.execute("UPDATE xattrs SET name = ?", [b"user.a\0b"])
+    library.run("rm", "-r", "/media/all")
+    library.run("trash", "restore", "/media/all")
     assert len(library.told("get", "/media/all", tmp_path / "back")["notes"]) == 2
     assert os.listdir(tmp_path / "back") == ["film"]
 

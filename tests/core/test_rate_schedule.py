@@ -18,12 +18,12 @@ def test_a_rate_holds_from_its_time_on_and_over_midnight() -> None:
         0,
         0,
     ]
-    for text in ("2M", "2 MB/s", "16Mbps", "16Mb/s", "16 Mbit/s", "08:00,2 M 23:00,off"):
+    for text in ("2M", "2 MB/s", "16Mbps", "2000000 B/s", "16 Mbit/s", "08:00,2 M 23:00,off"):
         assert parse_schedule(text).at(700) == 2_000_000
     assert parse_schedule("off").at(700) == parse_schedule("").at(700) == 0
 
 
-@pytest.mark.parametrize("text", ["8,512k", "25:00,1M", "08:00 1M", "fast", "08:00,", "10k", "5 5M", "5MBps"])
+@pytest.mark.parametrize("text", ["8,512k", "25:00,1M", "08:00 1M", "fast", "08:00,", "10k", "5 5M", "5MBps", "2mb/s"])
 def test_what_cannot_be_understood_is_refused(text: str) -> None:
     with pytest.raises(Misconfigured):
         parse_schedule(text)

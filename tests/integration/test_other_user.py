@@ -138,5 +138,7 @@ def test_put_and_get_leave_the_bare_mount_point_alone(alice: Home, tmp_path: Pat
             assert "nothing is mounted there" in home.run("get", f"/media/{address}", target).err
     alice.ok("put", tmp_path / "user/letter", "/media/user/library/")
     assert "the library's mount point" in alice.ok("get", "/media/user", tmp_path / "user").err
+    alice.ok("put", tmp_path / "user/letter", "/media/other/library")
+    assert "the library's mount point" in alice.ok("get", "--exact", "/media/other", tmp_path / "user").err
     assert not stat.S_IMODE(library.stat().st_mode)
     assert not os.listdir(library)

@@ -37,7 +37,7 @@ def invite() -> None:
     multiple=True,
     metavar="PATH:RIGHTS,…",
     help="Rights of the new member, for example /media:read,/backups:write (write includes read)."
-    " Write a comma in a path as \\,",
+    " For a path with a comma write '/Films\\, old:read'.",
 )
 @click.option(
     "--expires", default="2d", show_default=True, metavar="TIME", help="How long the code is valid, 30d at most."

@@ -33,7 +33,7 @@ def is_locked(path: Path) -> bool:
 @contextmanager
 def locked_file(path: Path) -> Iterator[None]:
     """Create and lock a file, and remove it afterwards. Raises: OSError."""
-    with open(open_or_create(path, os.O_WRONLY), "w") as file:
+    with open(open_or_create(path, os.O_WRONLY, 0o666), "w") as file:
         fcntl.flock(file, fcntl.LOCK_EX)
         try:
             yield

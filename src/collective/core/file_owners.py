@@ -6,13 +6,13 @@ from contextlib import suppress
 from pathlib import Path
 
 
-def open_or_create(path: Path, flags: int) -> int:
-    """The descriptor of a file, which has mode 0600 if it is new. Raises: OSError."""
+def open_or_create(path: Path, flags: int, mode: int = 0o600) -> int:
+    """The descriptor of a file, which gets `mode` if it is new. Raises: OSError."""
     flags |= os.O_CREAT | os.O_CLOEXEC
     try:
-        descriptor = os.open(path, flags | os.O_EXCL, 0o600)
+        descriptor = os.open(path, flags | os.O_EXCL, mode)
     except FileExistsError:
-        return os.open(path, flags, 0o600)
+        return os.open(path, flags, mode)
     give_to_owner(descriptor, path.parent)
     return descriptor
 
@@ -28,6 +28,8 @@ def make_private_folder(path: Path) -> None:
 
 def give_to_owner(descriptor: int, folder: Path) -> None:
     """Give a file that was just created to the owner of its folder, if this user is root."""
+    if os.geteuid():
+        return
     with suppress(OSError):
         status = folder.stat()
         os.fchown(descriptor, status.st_uid, status.st_gid)

@@ -9,8 +9,8 @@ from collective.core.sizes import parse_size
 
 LEAST_RATE = 100_000  # bytes per second: a chunk of 8 MiB takes a minute and a half
 _TIME = re.compile(r"([01]?\d|2[0-3]):([0-5]\d)")
-_BITS = re.compile(r"(bits?(/s)?|(?-i:b)[p/]s)$", re.IGNORECASE)
-_SPACE_BEFORE_UNIT = re.compile(r"(?<=\d)\s+(?=[kmg])", re.IGNORECASE)
+_BITS = re.compile(r"(bits?(/s)?|(?-i:b)ps)$", re.IGNORECASE)
+_SPACE_BEFORE_UNIT = re.compile(r"(?<=\d)\s+(?=[bkmg])", re.IGNORECASE)
 
 
 @dataclass(frozen=True)
@@ -48,7 +48,10 @@ def parse_schedule(text: str) -> RateSchedule:
 def _rate(text: str) -> int:
     if text.lower() in ("off", "0"):
         return 0
-    rate = parse_size(_BITS.sub("", text).removesuffix("/s")) // (8 if _BITS.search(text) else 1)
+    try:
+        rate = parse_size(_BITS.sub("", text).removesuffix("B/s")) // (8 if _BITS.search(text) else 1)
+    except Misconfigured:
+        raise Misconfigured(f"{text!r} is not a rate", "write 2MB/s for bytes, or 16Mbit/s for bits") from None
     if rate < LEAST_RATE:
         raise Misconfigured(f"{text} is too slow for copies", "the least is 100k: 100 kB per second, 0.8 Mbit/s")
     return rate

@@ -262,12 +262,9 @@ class Batch:
 
     def _accept(self, change: Change) -> Refusal | None:
         """Take up a change that is allowed and fits, unless its version or the DataStore's limits forbid it."""
-        content, xattr = content_of(change.operation), change.operation.set_xattr
-        target = change.operation.create.symlink_target
-        if b"\0" in xattr.name and not xattr.removed:  # no rules of the tree: older entries may break them
-            return "an extended attribute's name contains NUL", errno.EINVAL
-        if b"\0" in target or len(target) > MAX_TARGET_BYTES:
-            return "a link's target contains NUL or is too long", errno.EINVAL
+        content = content_of(change.operation)
+        if self._domain != self._store.owner and (reason := _unfit_for_file_systems(change.operation)):
+            return reason, errno.EINVAL
         if not content.version_id:
             change.ClearField("layout")
         elif content.version_id in self._released:  # its chunks may be deleted everywhere
@@ -394,6 +391,15 @@ class Batch:
 def bytes_in_entry(change: Change) -> int:
     """What a change takes of an entry."""
     return change.operation.ByteSize() + change.layout.ByteSize()
+
+
+def _unfit_for_file_systems(operation: feed_pb2.TreeOperation) -> str:
+    """Why no file system takes it, or "". No rule of the tree: older entries have such changes, and their owner must be
+    able to restore and copy them."""
+    xattr, target = operation.set_xattr, operation.create.symlink_target
+    if b"\0" in xattr.name and not xattr.removed:
+        return "an extended attribute's name contains NUL"
+    return "a link's target contains NUL or is too long" if b"\0" in target or len(target) > MAX_TARGET_BYTES else ""
 
 
 def _refused(reason: str, number: int) -> Outcome:
