@@ -31,8 +31,10 @@ from collective.catalog.requests import versions
 from collective.catalog.requests.removed import list_removed
 from collective.catalog.snapshots.load import start_from
 from collective.catalog.state.snapshot_blocks import PUBLIC_TABLES, TREE_TABLES, Table, keep_blocks
+from collective.catalog.tree.operations import MAX_XATTR_BYTES, RENAME_EXCHANGE
 from collective.cli.datastore import _as_dict, _one_line
 from collective.core.errors import CollectiveError
+from collective.core.layout import INLINE_LIMIT_BYTES
 from collective.core.observe import SILENT
 from collective.mount.kernel.handlers import Operations
 from collective.mount.settings import MountSettings
@@ -325,4 +327,37 @@ def test_sizes_whose_sum_overflows_stop_no_report(ground: Ground, tmp_path: Path
     assert told(bob) == before
     assert [item.path for item in list_removed(bob.writer, b"/", "")] == [b"/mallory/folder"]
     look_into(bob)
+    forger.federation.close()
+
+
+def test_changes_that_would_break_the_tree_are_skipped(ground: Ground, tmp_path: Path) -> None:
+    """An owner commits its own changes unchecked, so every follower applies the rules again."""
+    forger, folder, file = ground.copy(tmp_path), 0o040755, 0o100644
+    made = [(1, b"outer", folder), (2, b"inner", folder), (1, b"one", file), (1, b"two", file)]
+    creates = [
+        {"create": feed_pb2.Create(parent=parent, name=name, inode=number, mode=mode)}
+        for number, (parent, name, mode) in enumerate(made, 2)
+    ]
+    rename, inline = partial(feed_pb2.Rename, to_parent=1), bytes(INLINE_LIMIT_BYTES + 1)
+    huge = feed_pb2.Content(size_bytes=1 << 62, version_id=VERSION.version_id)
+    skipped: list[dict[str, Any]] = [
+        {"rename": rename(inode=3, from_parent=2, from_name=b"inner", to_name=b"outer", flags=RENAME_EXCHANGE)},
+        {"rename": rename(inode=4, from_parent=1, from_name=b"one", to_name=b"two")},
+        {"unlink": feed_pb2.Unlink(parent=1, name=b"one", inode=5)},
+        {"set_xattr": feed_pb2.SetXattr(inode=4, name=b"user.a", value=bytes(MAX_XATTR_BYTES + 1))},
+        {"set_content": feed_pb2.SetContent(inode=4, content=feed_pb2.Content(size_bytes=len(inline), inline=inline))},
+        {"set_content": feed_pb2.SetContent(inode=4, content=huge)},
+        {"forget": feed_pb2.Forget(inodes=[4])},
+    ]
+    bob, trees = forger.federation.catalogs["bob"], []
+    for changes in (creates, skipped):
+        operations = [feed_pb2.TreeOperation(id=operation_id("mallory"), **change) for change in changes]
+        forger.sign(
+            STORE, b"", encrypted=feed_pb2.StoreSealed(operations=operations).SerializeToString(), store_key=KEY
+        )
+        forger.tell(bob)
+        trees.append(tree_of(bob))
+    assert b"/mallory/outer/inner" in trees[0]
+    assert trees[1] == trees[0]
+    assert bob.database.value("SELECT count(*) FROM refused_operations") == len(skipped)
     forger.federation.close()
