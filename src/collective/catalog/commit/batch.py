@@ -394,8 +394,8 @@ def bytes_in_entry(change: Change) -> int:
 
 
 def _unfit_for_file_systems(operation: feed_pb2.TreeOperation) -> str:
-    """Why no file system takes it, or "". No rule of the tree: older entries have such changes, and their owner must be
-    able to restore and copy them."""
+    """Why no file system would take the change, or "". The tree's rules allow it, since older entries may have such
+    changes, and the owner must be able to restore and copy them."""
     xattr, target = operation.set_xattr, operation.create.symlink_target
     if b"\0" in xattr.name and not xattr.removed:
         return "an extended attribute's name contains NUL"
