@@ -8,7 +8,7 @@ from support.clocks import ManualClock
 from support.memory import tmp_path as tmp_path
 
 from collective.catalog.retention.running_time import note_running
-from collective.core.errors import Misconfigured
+from collective.core.errors import Misconfigured, Refused, Unreachable
 from collective.core.observe import SILENT
 from collective.daemon.coordinator.context import open_context
 from collective.daemon.coordinator.maintenance import Maintenance
@@ -104,3 +104,17 @@ async def test_a_node_that_was_given_up_is_known_until_it_returns_or_is_revoked(
             known.append((parts.storage.withdrawal.is_node(NODE), NODE in context.nodes.given_up))
             await parts.close()
     assert known == [(True, False), (True, True), (True, True), (returns, False), (returns, False)]
+
+
+async def test_a_node_with_an_expired_certificate_counts_as_away(tmp_path: Path) -> None:
+    """A mount takes a refusal for final, and would keep its file unsent until it is mounted again."""
+    home, clock = Home(tmp_path / "alice"), ManualClock()
+    found_home(home, clock, "media.collective", "alice.media.collective", Reachability([]), ())
+    with home.locked():
+        parts = CoordinatorServices(context := open_context(home, clock, SILENT))
+        await register(context.nodes)
+        context.nodes.client.call.side_effect = Refused("it shows a certificate that has ended")
+        assert await context.nodes.holding_now(b"", [(b"chunk", 1)]) == {}
+        with pytest.raises(Unreachable, match="has ended"):
+            await context.nodes.holding(b"", [(b"chunk", 1)])
+        await parts.close()

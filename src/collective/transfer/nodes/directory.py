@@ -311,9 +311,10 @@ class NodeDirectory:
                 found.update(dict.fromkeys(there, node))
                 if there:
                     node.search_rank = -now()
-            except Unreachable as error:
+            except (Unreachable, Refused) as error:  # Refused: an expired certificate, which is soon renewed
                 node.search_rank, node.skipped_until = now(), now() + (now() - began)
-                silent.append((node, error.bare()))
+                reason = error.bare() if isinstance(error, Unreachable) else Unreachable(error.message, error.hint)
+                silent.append((node, reason))
         if not silent or found.keys() >= dict(chunks).keys():
             return found, []
         for node, _ in silent:
