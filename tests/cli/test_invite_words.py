@@ -14,7 +14,6 @@ def test_the_plans_datastores() -> None:
     assert grant_words(parse_grants("/media:read,/backups:write")) == ["read in /media", "read, write in /backups"]
     assert grant_words(parse_grants(" films/ , /a:b:read+delete")) == ["read in /films", "read, delete in /a:b"]
     assert grant_words(parse_grants("/media:read,write,/music")) == ["read, write in /media", "read in /music"]
-    assert grant_words(parse_grants(r"/Films\, old,/music")) == ["read in /Films, old", "read in /music"]
     with pytest.raises(Refused, match="'sing' is not a right"):
         parse_grants("/media:sing")
 

@@ -1,6 +1,5 @@
 """`federation invite create | list | confirm | revoke`."""
 
-import re
 import sys
 from collections.abc import Iterable, Sequence
 from contextlib import suppress
@@ -37,7 +36,7 @@ def invite() -> None:
     multiple=True,
     metavar="PATH:RIGHTS,…",
     help="Rights of the new member, for example /media:read,/backups:write (write includes read)."
-    " For a path with a comma write '/Films\\, old:read'.",
+    " Grant a path with a comma after the join, with `datastore grant`.",
 )
 @click.option(
     "--expires", default="2d", show_default=True, metavar="TIME", help="How long the code is valid, 30d at most."
@@ -177,7 +176,7 @@ def _qr_code(text: str) -> list[str]:
 def parse_grants(text: str) -> list[admission_pb2.InviteGrant]:
     """`/media:read,/backups:write`; without rights it is reading. Raises: Refused."""
     grants: list[admission_pb2.InviteGrant] = []
-    for part in filter(None, (one.strip().replace("\\,", ",") for one in re.split(r"(?<!\\),", text))):
+    for part in filter(None, map(str.strip, text.split(","))):
         if grants and part.lower() in RIGHTS:  # /media:read,write
             grants[-1].rights[:] = sorted({*grants[-1].rights, *RIGHTS[part.lower()]})
             continue
