@@ -7,7 +7,7 @@ from typing import Any, cast
 from unittest.mock import AsyncMock, Mock
 
 import pytest
-from support.catalogs import TestFederation, put_versions
+from support.catalogs import TestFederation, put, put_versions
 from support.memory import tmp_path as tmp_path
 
 from collective.catalog import datastores, holdings
@@ -262,4 +262,17 @@ async def test_a_new_pinned_file_and_a_large_pin_do_not_hold_up_each_other(tmp_p
         kept.pins_changed.clear()
         await kept.tick(federation.clock.monotonic())
     assert order == [films, papers, films, films, films]
+    federation.close()
+
+
+async def test_a_pin_counts_small_files_too(tmp_path: Path) -> None:
+    federation = TestFederation(tmp_path)
+    alice = federation.add("alice")
+    store = datastores.create_datastore(alice.writer, b"/media", feed_pb2.MEDIA, 1, {})
+    put_versions(alice, store.feed_id, 1, [alice.own_domain], 5000)
+    put(alice, b"/media/notes/list", b"milk")
+    put(alice, b"/media/notes/empty", b"")
+    service = PinService(alice, KeptCopies(alice, Mock(), Mock()))
+    (pin,) = (await service.pin(Mock(), control_pb2.PinRequest(path=b"/media"))).pins
+    assert (pin.files, pin.size_bytes, pin.missing_files) == (3, 5004, 0)
     federation.close()

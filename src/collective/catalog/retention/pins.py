@@ -4,6 +4,7 @@ A pin is on an inode, so it goes along when the file or folder is renamed. Such 
 not placed, so their owner makes no fewer elsewhere.
 """
 
+import stat
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Any, NamedTuple
 
@@ -19,12 +20,12 @@ from collective.wire import feed_pb2
 _KEY = "pin "  # then the store's number and the inode's, in `meta`
 _EXPLICIT, _INHERITED = 1, 2  # its values: the user named it, or a folder around this DataStore
 # CROSS JOIN keeps SQLite from reading all names for each inode below, and all inodes for each pin.
-_OF_CONTENTS_BELOW = (
+_OF_INODES_BELOW = (
     "WITH RECURSIVE below (number) AS (SELECT ?2 UNION"
     " SELECT l.inode FROM below b CROSS JOIN links l ON l.store = ?1 AND l.parent = b.number)"
     " SELECT {} FROM below b CROSS JOIN inodes i ON i.store = ?1 AND i.number = b.number"
-    " WHERE i.version_id IS NOT NULL"
 )
+_OF_CONTENTS_BELOW = f"{_OF_INODES_BELOW} WHERE i.version_id IS NOT NULL"
 _CONTENTS_BELOW = _OF_CONTENTS_BELOW.format("i.version_id, i.size_bytes")
 
 
@@ -106,6 +107,15 @@ def pinned(writer: FeedWriter) -> list[Pinned]:
 def pinned_versions(writer: FeedWriter, one: Pinned) -> Sequence[tuple[bytes, int]]:
     """(version id, plain bytes) of the present contents below a pin; small files have none."""
     return writer.database.spooled_rows(_CONTENTS_BELOW, one.store.store_number, one.number)
+
+
+def small_files(writer: FeedWriter, one: Pinned) -> tuple[int, int]:
+    """(count, bytes) of the files below a pin that have no version: the catalogue holds their content."""
+    query = (
+        f"{_OF_INODES_BELOW.format('count(*), total(i.size_bytes)')} WHERE i.version_id IS NULL AND i.mode >> 12 = ?3"
+    )
+    ((count, size_bytes),) = writer.database.rows(query, one.store.store_number, one.number, stat.S_IFREG >> 12)
+    return count, int(size_bytes)
 
 
 def missing_versions(writer: FeedWriter, one: Pinned) -> Sequence[tuple[bytes, int]]:

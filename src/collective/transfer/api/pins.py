@@ -83,6 +83,7 @@ class PinService:
             may_read = one.store.readable or self.catalog.reader.may_read_here(one.store.feed_id, now)
             reason = "" if may_read else "this home has no right to read it; `collective unpin` ends the pin"
             row = reply.pins.add(path=one.path, owner=one.store.owner, reason=reason)
+            row.files, row.size_bytes = pins.small_files(self.catalog.writer, one)
             for _, size_bytes in pins.pinned_versions(self.catalog.writer, one):
                 row.files += 1
                 row.size_bytes = min(row.size_bytes + size_bytes, MAX_COUNT)  # an owner can claim any size
