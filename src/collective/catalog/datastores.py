@@ -4,7 +4,6 @@ import os
 from collections.abc import Iterable, Mapping
 from contextlib import suppress
 from dataclasses import replace
-from shlex import quote
 
 from collective.catalog.commit.inode_numbers import BLOCK_COUNT, add_numbers
 from collective.catalog.entries.entry import encrypt_sub_path, key_name_of, store_feed_id
@@ -29,6 +28,7 @@ from collective.catalog.tree.namespace import free_prefix, marked
 from collective.catalog.tree.operations import ROOT_NUMBER
 from collective.core.address import member_identity, parse_pattern
 from collective.core.errors import Conflict, NotFound, Refused
+from collective.core.printable import quote
 from collective.wire import control_pb2, feed_pb2
 
 KEY_BYTES = 32
@@ -135,7 +135,7 @@ def rename_datastore(writer: FeedWriter, path: bytes, new_path: bytes, *, may_mo
         if any(other.path == new_path for other in own):
             raise Conflict(
                 f"{path_text(new_path)} is a DataStore of yours already",
-                f"give that one another path first: collective datastore rename {quote(path_text(new_path))} NEW_PATH",
+                f"give that one another path first: collective datastore rename {quote(new_path)} NEW_PATH",
             )
         check_free(writer, new_path, may_move=may_move)
         definition = definition_of(writer, store.feed_id)
@@ -198,7 +198,7 @@ def check_free(writer: FeedWriter, path: bytes, *, may_move: bool) -> None:
     if store.owner == writer.own_domain:
         hint = "move it away first"
         if existing.is_directory:
-            command = f"collective datastore create {quote(path_text(path))} --from-folder"
+            command = f"collective datastore create {quote(path)} --from-folder"
             hint = f"move it away, or choose another path; to make that folder itself a DataStore: {command}"
     what = "a folder" if existing.is_directory else "a file"
     raise Conflict(f"{path_text(path)} is {what} of {path_text(writer.reader.tree.shown_path(store))} already", hint)
@@ -302,7 +302,7 @@ def grant(
             f"{path_text(path)} is a folder with the DataStore {path_text(covered[0].path)} in it:"
             " no grant counts in both",
             f"grant in {path_text(covered[0].path)} alone, or first make the folder a DataStore:"
-            f" collective datastore create {quote(path_text(path))} --from-folder",
+            f" collective datastore create {quote(path)} --from-folder",
         )
     made = feed_pb2.Grant(
         id=os.urandom(ID_BYTES),

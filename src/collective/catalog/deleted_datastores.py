@@ -4,13 +4,12 @@ It moves to a path that no tree shows: `/.deleted/ID/media`. Its hosts go on fol
 contents they may delete. Until then the deletion can be undone. Its grants move there with it, and come back.
 """
 
-from shlex import quote
-
 from collective.catalog.datastores import own_datastore_at, rename_datastore
 from collective.catalog.feeds.writer import FeedWriter
 from collective.catalog.models import DELETED, DataStore, path_text
 from collective.catalog.tree.operations import ROOT_NUMBER
 from collective.core.errors import Conflict, NotFound
+from collective.core.printable import quote
 
 ID_DIGITS = 8
 

@@ -6,7 +6,6 @@ import zlib
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
-from shlex import quote
 from typing import NamedTuple
 
 from cryptography import x509
@@ -15,6 +14,7 @@ from google.protobuf.message import DecodeError
 from collective.core.address import member_identity
 from collective.core.errors import Corrupt, NotFound
 from collective.core.layout import AES_GCM, CHUNK_SIZE_BACKUP_BYTES, CHUNK_SIZE_BYTES
+from collective.core.printable import quote
 from collective.wire import control_pb2, feed_pb2
 
 ORPHANED_HINT = "its owner was removed; a member that can read it may run `collective datastore adopt`, and give rights"
@@ -76,7 +76,7 @@ class DataStore:
         """How a member gets rights in it."""
         if self.is_orphaned:
             return ORPHANED_HINT
-        command = f"collective datastore grant {quote(path_text(self.path))} {rights} {member_identity(domain)}"
+        command = f"collective datastore grant {quote(self.path)} {rights} {member_identity(domain)}"
         return f"{self.owner} gives it: {command}"
 
     @property

@@ -11,7 +11,6 @@ from copy import deepcopy
 from dataclasses import dataclass
 from functools import cache, partial
 from itertools import product
-from shlex import quote
 
 from collective.catalog.feeds.writer import FeedWriter
 from collective.catalog.grant_paths import GrantChange, withdraw_orphaned_grants
@@ -23,6 +22,7 @@ from collective.catalog.queries.reader import Reader
 from collective.catalog.state.validation import ID_BYTES
 from collective.core.address import FederatedAddress, member_domain, member_identity, parse_address, parse_pattern
 from collective.core.errors import NotFound, Refused
+from collective.core.printable import quote
 from collective.wire import feed_pb2
 
 SHARED = frozenset({feed_pb2.READ, feed_pb2.WRITE, feed_pb2.DELETE})
@@ -193,7 +193,7 @@ def _ending_remedy(reader: Reader, store: DataStore, old: FormerFolder, inside: 
             first = f"First rename {' and '.join(in_the_way)} to a path elsewhere, and afterwards back. "
     return (
         f"{first}This deletes them there, and all earlier versions and removed files of {path_text(path)}:"
-        f" collective trash empty {quote(path_text(path))} --versions"
+        f" collective trash empty {quote(path)} --versions"
     )
 
 

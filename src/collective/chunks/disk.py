@@ -19,7 +19,6 @@ import math
 import os
 import re
 import secrets
-import shlex
 from collections.abc import Callable, Iterable, Iterator
 from functools import partial
 from pathlib import Path
@@ -43,6 +42,7 @@ from collective.core.file_locks import is_locked, try_lock
 from collective.core.file_lookup import exists, glob, is_dir
 from collective.core.layout import CHUNK_ID_BYTES, MAX_ENCRYPTED_CHUNK_BYTES
 from collective.core.pools import Branch, available_bytes, branches_of
+from collective.core.printable import quote
 from collective.core.whole_files import sync_folder, text_or_empty
 
 BOOT_ID = Path("/proc/sys/kernel/random/boot_id")
@@ -116,7 +116,7 @@ class Disk:
         except OSError as error:
             failure = whole_disk_error(error, f"the chunk folder {directory} cannot be opened")
             if isinstance(error, PermissionError) and expected_marker is None and not os.path.exists(directory):
-                make = f"sudo install -d -o {os.geteuid()} {shlex.quote(str(directory))}"
+                make = f"sudo install -d -o {os.geteuid()} {quote(str(directory))}"
                 failure.hint = f"if its disk is not mounted, mount it first; then make the folder: {make}"
             raise failure from error
         return disk

@@ -3,7 +3,6 @@
 import contextlib
 import os
 import re
-import shlex
 import sys
 from collections.abc import Callable, Iterable, Iterator
 from pathlib import Path
@@ -18,7 +17,7 @@ from collective.core.address import path_and_owner
 from collective.core.errors import CollectiveError, Refused
 from collective.core.file_lookup import is_dir
 from collective.core.pasted import as_typed
-from collective.core.printable import printable
+from collective.core.printable import printable, quote
 from collective.core.sizes import format_size
 from collective.core.unsent_count import LISTED_CHANGES, format_unsent
 from collective.daemon.home_folder import OLDER_COORDINATOR, HomeFolder, default_home
@@ -77,7 +76,7 @@ def note_other_home(remedies: Iterable[str]) -> None:
         with contextlib.suppress(CollectiveError, OSError):
             home, usual = current_folder().path, HomeFolder(default_home())
             if usual.is_made and not usual.path.samefile(home):
-                note(f"a command for this home needs --home {shlex.quote(str(home))}; else it acts on {usual.path}")
+                note(f"a command for this home needs --home {quote(str(home))}; else it acts on {usual.path}")
 
 
 def current_home(config_file: Path | None = None) -> Home:

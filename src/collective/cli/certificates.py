@@ -2,13 +2,13 @@
 
 import datetime
 from pathlib import Path
-from shlex import quote
 
 import click
 
 from collective.cli.arguments import current_home
 from collective.cli.printing import json_option, print_result, say, say_lines
 from collective.core.file_lookup import exists
+from collective.core.printable import quote
 from collective.daemon.runtime import SystemClock
 from collective.identity import ComponentKind
 from collective.identity.ca_files import (

@@ -4,7 +4,6 @@ import posixpath
 from collections import Counter
 from collections.abc import Callable, Sequence
 from contextlib import suppress
-from shlex import quote
 
 import click
 
@@ -12,7 +11,9 @@ from collective.cli.arguments import current_folder, shown_name
 from collective.cli.calls import ask_mounts, commit, places_of
 from collective.cli.mount_flush import UNSENT_HINT, flush_mounts
 from collective.cli.printing import note
+from collective.core.address import quoted_address
 from collective.core.errors import NotFound, Refused, Unreachable
+from collective.core.printable import quote
 from collective.daemon.commands.control import open_control
 from collective.daemon.home_folder import HomeFolder
 from collective.daemon.runtime import run
@@ -59,7 +60,7 @@ def cp(sources: tuple[str, ...], destination: str, recursive: bool, resume: bool
             commit(home, is_large=recursive or resume, catch_up=resume, copy_path=change)
         except KeyboardInterrupt, Unreachable:
             if recursive or resume:  # the same command again would copy into the folder that this one has made
-                words = f"{quote(source)} {quote(shown_name(target, owner))}"
+                words = f"{quote(source)} {quoted_address(target, owner)}"
                 note(f"a part may be copied. To copy the rest: {home.command_line} cp --resume {words}")
             raise
 

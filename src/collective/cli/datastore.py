@@ -1,7 +1,6 @@
 """`datastore create | list | show | set | rename | adopt | delete`; rights are in `datastore_rights`."""
 
 import stat
-from shlex import quote
 from typing import Any
 
 import click
@@ -17,7 +16,7 @@ from collective.cli.mount_flush import flush_mounts
 from collective.cli.printing import confirmed, fields_of, json_option, note, print_result, say, say_lines
 from collective.cli.times import shown_duration
 from collective.core.errors import MOVED, Conflict, NotFound, Refused, Unreachable, moved_error
-from collective.core.printable import exact_text
+from collective.core.printable import exact_text, quote
 from collective.core.sizes import format_count, format_size, parse_duration
 from collective.daemon.home import Home
 from collective.daemon.home_folder import HomeFolder
@@ -323,5 +322,5 @@ def _own_datastore(home: HomeFolder, path: bytes, domain: str) -> control_pb2.Da
     except NotFound:
         raise Refused(
             f"{shown_name(path)} is a DataStore of {_datastore_at(home, path).owner}, who alone can delete it",
-            f"to remove the files in it: collective rm -r {quote(shown_name(path))}/NAME",
+            f"to remove the files in it: collective rm -r {quote(path)}/NAME",
         ) from None

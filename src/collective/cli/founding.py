@@ -6,7 +6,6 @@ from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 from functools import partial
 from pathlib import Path
-from shlex import quote
 from typing import IO
 
 import click
@@ -17,6 +16,7 @@ from collective.cli.calls import call
 from collective.cli.printing import json_option, note, print_result, say
 from collective.core.address import member_identity, named_member, validate_domain
 from collective.core.errors import Conflict, Corrupt, Misconfigured, NotFound
+from collective.core.printable import quote
 from collective.core.whole_files import replacing_file
 from collective.daemon.founding import DEFAULT_DATASTORES, Reachability, admitted_home, found_home, request_bundle
 from collective.daemon.home import Home

@@ -4,11 +4,11 @@ import os
 from collections.abc import Iterable, Sequence
 from contextlib import closing, suppress
 from pathlib import Path
-from shlex import quote
 
-from collective.cli.arguments import current_home, shown_name
+from collective.cli.arguments import current_home
 from collective.core.errors import CollectiveError
 from collective.core.mount_table import library_around, real_directory
+from collective.core.printable import quote
 from collective.daemon.runtime import SystemClock
 lazy from collective.mount.merged.origins import MergedPath
 lazy from collective.mount.merged.tree import MergedTree  # loads the catalogue, half a second
@@ -21,7 +21,7 @@ def hint_for_mounted(paths: Iterable[str]) -> str:
             hint = f"{mount.mountpoint} is a mount; commands take the path in the library"
             with suppress(CollectiveError):
                 found = _library_paths(mount.mountpoint, [*map(os.fsencode, path.relative_to(mount.mountpoint).parts)])
-                hint += f", such as {' and '.join(quote(shown_name(one)) for one in found)}"
+                hint += f", such as {' and '.join(quote(one) for one in found)}"
             return hint
     return ""
 

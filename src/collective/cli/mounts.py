@@ -2,7 +2,6 @@
 
 import os
 from pathlib import Path
-from shlex import quote
 
 import click
 
@@ -10,6 +9,7 @@ from collective.cli.arguments import NamedPath, current_folder, current_home, ty
 from collective.cli.calls import place_of
 from collective.cli.printing import note, say, say_lines
 from collective.core.mount_table import find_mount, real_directory
+from collective.core.printable import quote
 from collective.core.processes import maps_one_user
 from collective.core.sizes import parse_size
 from collective.daemon.mount.mounting import bind_mounts, mount_in_background, unmount

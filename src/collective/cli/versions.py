@@ -5,7 +5,6 @@ import sys
 from collections.abc import Sequence
 from dataclasses import replace
 from pathlib import Path
-from shlex import quote
 
 import click
 
@@ -23,7 +22,7 @@ from collective.cli.printing import confirmed, fields_of, json_option, note, pri
 from collective.cli.restore_at import restore_at
 from collective.cli.times import at_option, shown_moment
 from collective.core.errors import NotFound, Refused, Unreachable
-from collective.core.printable import exact_text
+from collective.core.printable import exact_text, quote
 from collective.core.sizes import NUMBER_LIMIT, format_count, format_size
 from collective.core.unsent_count import format_unsent
 from collective.daemon.home_folder import HomeFolder

@@ -14,10 +14,10 @@ import re
 import unicodedata
 from dataclasses import dataclass
 from functools import lru_cache
-from shlex import quote
 
 from collective.core.errors import Refused
 from collective.core.pasted import as_typed, letter_named
+from collective.core.printable import quote
 
 MAX_DOMAIN_BYTES = 253  # RFC 1035
 MAX_LABEL_BYTES = 63
@@ -184,6 +184,11 @@ def path_and_owner(text: str, known_domains: set[str]) -> tuple[bytes, str]:
         if domain in known_domains:
             return parse_address(b"%s@%s" % (path, domain.encode())).resource, domain
     return _clean_path(raw, text), ""
+
+
+def quoted_address(path: bytes, owner: str = "") -> str:
+    """The reverse of `path_and_owner`, as a word of a command in a hint."""
+    return quote(path + (owner and f"@{owner}").encode())
 
 
 def _clean_path(raw: bytes, text: str) -> bytes:

@@ -1,6 +1,8 @@
 """Text that others chose, for people: it cannot move a terminal's cursor, begin a line or turn the direction of
 writing."""
 
+import shlex
+
 JOINERS = "\u200c\u200d"  # parts of words in some scripts, and of emoji
 
 
@@ -12,6 +14,24 @@ def printable(text: str, keep: str = "") -> str:
     if text.isprintable():
         return text
     return "".join(letter if letter.isprintable() or letter in keep else _escaped(letter) for letter in text)
+
+
+def quote(name: str | bytes) -> str:
+    """A name as one word of a command that people paste into a shell. What `printable` would escape is written as
+    bytes in `$'…'`, which the shell turns back. Source: POSIX.1-2024, "Dollar-Single-Quotes".
+
+    Octal, because some shells take more than two digits after `\\x`.
+    """
+    text = exact_text(name) if isinstance(name, bytes) else name
+    if text.isprintable():
+        return shlex.quote(text)
+    letters = (
+        letter
+        if letter.isprintable() and letter not in "\\'"
+        else "".join(f"\\{byte:03o}" for byte in letter.encode(errors="surrogateescape"))
+        for letter in text
+    )
+    return f"$'{''.join(letters)}'"
 
 
 def exact_text(name: bytes) -> str:

@@ -6,7 +6,6 @@ import os
 from collections.abc import AsyncIterator
 from functools import partial
 from pathlib import Path
-from shlex import quote
 
 from collective.catalog import Reader
 from collective.catalog.queries.copy_totals import copy_totals
@@ -17,6 +16,7 @@ from collective.core.address import parse_address
 from collective.core.disk_errors import disk_error
 from collective.core.disk_threads import unless_hung
 from collective.core.errors import Full, Misconfigured
+from collective.core.printable import quote
 from collective.core.sizes import MIB, format_size
 from collective.daemon.home_folder import HomeFolder
 from collective.daemon.library_client import ReadSide

@@ -13,7 +13,6 @@ from collections.abc import Callable, Sequence, Set
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
-from shlex import quote
 
 from google.protobuf.message import DecodeError
 
@@ -33,6 +32,7 @@ from collective.core.clock import Clock
 from collective.core.errors import CollectiveError, Corrupt, Misconfigured, NotFound, Refused, Unreachable
 from collective.core.file_lookup import exists
 from collective.core.observe import SILENT
+from collective.core.printable import quote
 from collective.core.tasks import end_all
 from collective.core.whole_files import replace_file
 from collective.daemon.config import NodeConfig, NodeSection, load_node_config, save_config

@@ -8,7 +8,6 @@ from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
-from shlex import quote
 
 from collective.admission.member_keys import find_key_damage
 from collective.catalog.database.connection import NotUpgraded
@@ -19,6 +18,7 @@ from collective.core.errors import CollectiveError
 from collective.core.file_lookup import exists, glob, is_dir
 from collective.core.mount_table import find_mount, mount_around
 from collective.core.pools import available_bytes, branches_of
+from collective.core.printable import quote
 from collective.core.sizes import format_size
 from collective.daemon.container import CONTAINER_START_LINE, in_container
 from collective.daemon.home import Home

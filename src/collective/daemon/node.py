@@ -22,6 +22,7 @@ from collective.core.full_seconds import sleep_about
 from collective.core.mount_table import is_volatile, library_around, real_directory
 from collective.core.observe import Observer
 from collective.core.pools import paths_on_branches
+from collective.core.printable import quote
 from collective.core.whole_files import replace_file, text_or_empty
 from collective.daemon.certificates import stay_renewed
 from collective.daemon.container import check_on_volume
@@ -228,15 +229,15 @@ def refuse_other_backend(home: HomeFolder, node: str, place: str) -> None:
         raise Misconfigured(
             f"{node} has its chunks in {disk or 'a folder'}, not in {place}",
             "start it as before, and give the bucket a node of its own: collective enroll token --as NAME; "
-            f"if that disk is gone for good: rm {shlex.quote(str(disk_note))}. If the bucket was this node's before a"
+            f"if that disk is gone for good: rm {quote(str(disk_note))}. If the bucket was this node's before a"
             " recovery, remove that file as well. What was stored since lies on the disk alone: enrol a further node,"
-            f" and start it with --storage-path {shlex.quote(disk or 'FOLDER')}",
+            f" and start it with --storage-path {quote(disk or 'FOLDER')}",
         )
     if not is_bucket and not exists(disk_note) and has_index(index):
         raise Misconfigured(
             f"{node} has its chunks in a bucket, not in {place}",
             "start with --storage-path s3://BUCKET/PREFIX as before; "
-            f"if that bucket is empty or gone for good: rm -r {shlex.quote(str(index))}",
+            f"if that bucket is empty or gone for good: rm -r {quote(str(index))}",
         )
 
 
@@ -293,11 +294,11 @@ async def _open_disk(home: HomeFolder, settings: NodeSettings, ca_key_hash: byte
                 f"{settings.name} of this home runs already, with its disk at {before}",
                 "a further disk needs a name of its own. At the coordinator: collective enroll token --as node-02",
             ) from error
-        mend = f"start with --storage-path {shlex.quote(before)} as before" if moved else error.hint
+        mend = f"start with --storage-path {quote(before)} as before" if moved else error.hint
         if moved and not await asyncio.to_thread(os.path.lexists, folder / MARKER):  # else it is another node's
             mend += f"; or move the storage: {shlex.join(['rsync', '-a', f'{before}/', f'{folder.absolute()}/'])}"
         mend = await asyncio.to_thread(misplaced_disk_hint, folder.absolute(), expected or "", ca_key_hash) or mend
-        gone = f"rm {shlex.quote(str(remembered))}"
+        gone = f"rm {quote(str(remembered))}"
         raise Misconfigured(error.message, f"{mend}; if that disk is gone for good: {gone}") from error
     if expected is None:
         replace_file(remembered, f"{store.backend.marker}\n".encode(), 0o600)

@@ -15,6 +15,7 @@ from collective.core.disk_threads import DiskThreads, unless_hung
 from collective.core.errors import Misconfigured
 from collective.core.file_lookup import exists, glob
 from collective.core.pools import paths_on_branches
+from collective.core.printable import quote
 from collective.core.whole_files import replace_file, text_or_empty
 from collective.daemon.home_folder import HomeFolder
 from collective.wire import control_pb2
@@ -58,7 +59,7 @@ def refuse_other_owner(folder: Path, ca_key_hash: bytes) -> None:
             raise Misconfigured(
                 f"{place} has the chunks of another home, which this one would delete after a week",
                 "give each home a folder of its own with --storage-path; if this home takes the place of the other, "
-                f"or that one is gone for good: rm {shlex.quote(str(place / OWNER))}",
+                f"or that one is gone for good: rm {quote(str(place / OWNER))}",
             )
 
 
@@ -78,7 +79,7 @@ def misplaced_disk_hint(folder: Path, marker: str, ca_key_hash: bytes) -> str:
     with contextlib.suppress(OSError):
         for place in (folder.parent, *glob(folder, "*")):
             if marker and text_or_empty(place / MARKER).strip() == marker:
-                return f"its data lies one folder off: start with --storage-path {shlex.quote(str(place))}"
+                return f"its data lies one folder off: start with --storage-path {quote(str(place))}"
     if text_or_empty(folder / MARKER) and text_or_empty(folder / OWNER).strip() == ca_key_hash.hex():
         return "this is another disk of this home, swapped or replaced: mount the right one, by its UUID in /etc/fstab"
     return ""

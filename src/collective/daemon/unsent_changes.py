@@ -9,7 +9,6 @@ ends with the command, so none can hit a later change.
 
 import json
 import os
-import shlex
 import time
 from collections.abc import Sequence
 from contextlib import ExitStack, suppress
@@ -20,6 +19,7 @@ from collective.core.disk_errors import replace_failure
 from collective.core.errors import CollectiveError, Unreachable
 from collective.core.file_locks import is_locked, locked_file
 from collective.core.file_lookup import exists, glob
+from collective.core.printable import quote
 from collective.core.processes import process_start
 from collective.core.unsent_count import LISTED_CHANGES
 from collective.core.whole_files import replace_file
@@ -88,7 +88,7 @@ class _Lost(UnsentJournal):
     def hint(self) -> str:
         return (
             f"check the disk (`dmesg`), and write {'these files' if self.changes else 'what is missing or outdated'}"
-            f" again; then delete the damaged journal, which ends this warning: rm -r {shlex.quote(str(self.folder))}"
+            f" again; then delete the damaged journal, which ends this warning: rm -r {quote(str(self.folder))}"
         )
 
 

@@ -2,7 +2,6 @@
 
 import errno
 import os
-import shlex
 import shutil
 from collections.abc import Iterable, Mapping, Sequence
 from pathlib import Path
@@ -11,6 +10,7 @@ from typing import Any
 from collective.core.disk_errors import disk_error
 from collective.core.errors import CollectiveError
 from collective.core.mount_table import is_volatile
+from collective.core.printable import quote
 from collective.core.processes import continue_line
 from collective.core.sizes import format_size, format_span
 from collective.health.finding import Finding
@@ -37,7 +37,7 @@ def mount_findings(unserved: Mapping[str, int]) -> Iterable[Finding]:
         yield Finding(
             "error",
             f"the mount at {directory} has ended: programs get errors there",
-            f"a service restarts it by itself; without one: collective mount {shlex.quote(directory)} with its options."
+            f"a service restarts it by itself; without one: collective mount {quote(directory)} with its options."
             " collective logs --process mount says why it ended; if not, look in `dmesg` for a lack of memory",
             "mount-ended",
             directory,
@@ -50,7 +50,7 @@ def stale_mount_findings(records: Iterable[Mapping[str, Any]]) -> Iterable[Findi
         yield Finding(
             "error",
             f"the mount at {directory} shows an old state: the home was moved, or its database replaced, while it ran",
-            f"restart its service; without one: collective umount {shlex.quote(directory)}, and mount again",
+            f"restart its service; without one: collective umount {quote(directory)}, and mount again",
             "mount-stale",
             directory,
         )
@@ -110,7 +110,7 @@ def journal_findings(mounts: Path, unreadable: Mapping[Path, OSError]) -> Iterab
         yield Finding(
             "warning",
             "a mount's journal belongs to another user: the coordinator cannot see or send changes left in it",
-            f"unmount, run sudo chown -R {os.geteuid()} {shlex.quote(os.path.realpath(mounts.parent))}, and mount"
+            f"unmount, run sudo chown -R {os.geteuid()} {quote(os.path.realpath(mounts.parent))}, and mount"
             " without sudo",
             "journal-unreadable",
         )

@@ -1,6 +1,5 @@
 """Problems of this home's storage nodes: silent, failing, full, or being emptied."""
 
-import shlex
 from collections.abc import Callable, Container, Iterable, Mapping, Sequence
 
 from collective.catalog.models import path_text
@@ -10,6 +9,7 @@ from collective.core.address import member_identity
 from collective.core.clock import SKEW_HINT, SKEW_SECONDS
 from collective.core.disk_errors import INODES_HINT
 from collective.core.errors import CollectiveError, Full, Unreachable
+from collective.core.printable import quote
 from collective.core.sizes import format_count, format_size, format_skew
 from collective.health.event_loop_lag import hold_findings
 from collective.health.finding import NAMED_AT_MOST, Finding
@@ -217,7 +217,7 @@ def overflow_notes(reader: Reader, stuck: Mapping[bytes, int]) -> Iterable[Findi
     for store_id, homes in stuck.items():
         path = path_text(reader.store(store_id).path)
         few = "no other home answers and has" if homes == 1 else f"fewer than {homes} other homes answer and have"
-        fewer = f"ask for fewer copies: collective datastore set {shlex.quote(path)} --replicas N"
+        fewer = f"ask for fewer copies: collective datastore set {quote(path)} --replicas N"
         yield Finding(
             "note",
             f"this home is nearly full, and files of {path} cannot move: {few} room",

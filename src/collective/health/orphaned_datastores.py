@@ -1,7 +1,6 @@
 """The part of the report about removed members' DataStores that are incomplete here, or were when adopted."""
 
 from collections.abc import Iterator
-from shlex import quote
 
 from collective.catalog.feeds.missing_snapshots import lacks_snapshot
 from collective.catalog.feeds.writer import FeedWriter
@@ -9,6 +8,7 @@ from collective.catalog.late_files import missed_by_earlier_adopters, own_outdat
 from collective.catalog.models import path_text
 from collective.catalog.queries.reader import Reader
 from collective.core.address import member_identity
+from collective.core.printable import quote
 from collective.health.finding import Finding
 
 

@@ -1,6 +1,5 @@
 """The part of the report about space: what homes store for each other, and when that of removed files comes back."""
 
-import shlex
 from collections import Counter
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
@@ -18,6 +17,7 @@ from collective.catalog.retention.release import endings_of
 from collective.catalog.retention.surplus_copies import Version
 from collective.catalog.retention.unneeded_chunks import leaving
 from collective.core.address import member_identity
+from collective.core.printable import quote
 from collective.core.sizes import format_size
 from collective.health.finding import Finding
 from collective.transfer.deletion.rounds import Deletion
@@ -77,7 +77,7 @@ class ReturningSpace:
         files = list(islice(files_without_lists(self.catalog.reader, self.deletion.lost_lists), NAMED_AT_MOST + 1))
         if lost := [path_text(path) for _, path in files]:
             unlock = "".join(
-                f"; that needs `collective datastore set {shlex.quote(path)} --no-append-only` until it is done"
+                f"; that needs `collective datastore set {quote(path)} --no-append-only` until it is done"
                 for path in sorted({path_text(store.path) for store, _ in files if store.limits.append_only})
             )
             named = ", ".join(lost[:NAMED_AT_MOST]) + (", …" if lost[NAMED_AT_MOST:] else "")
@@ -85,7 +85,7 @@ class ReturningSpace:
                 "warning",
                 f"space of removed files does not come back while a version of these lacks its list of chunks: {named}",
                 "start all homes; if this stays, put again or remove those that cannot be read, and then for each of"
-                f" them: collective trash empty {shlex.quote(lost[0])} --versions{unlock}",
+                f" them: collective trash empty {quote(lost[0])} --versions{unlock}",
                 "chunk-lists-lost",
             )
         if (held_back_bytes := self.deletion.held_back_bytes) and self.deletion.held_back_for:
@@ -104,16 +104,14 @@ class ReturningSpace:
             quota, size_bytes = store.limits.quota_bytes, earlier[store.feed_id]
             if quota and size_bytes > NEARLY_ALL * quota and not store.is_deleted:
                 path = path_text(store.path)
-                other = (
-                    f"delete them for good, if none is needed: collective trash empty {shlex.quote(path)} --versions"
-                )
+                other = f"delete them for good, if none is needed: collective trash empty {quote(path)} --versions"
                 if store.limits.append_only:
                     other = "wait until they expire (`collective df`): the DataStore is append-only"
                 yield Finding(
                     "warning",
                     f"removed files and earlier versions in {path} take {format_size(size_bytes)}; beyond its quota of"
                     f" {format_size(quota)} they leave less room for files",
-                    f"raise it: collective datastore set {shlex.quote(path)} --quota SIZE; or {other}",
+                    f"raise it: collective datastore set {quote(path)} --quota SIZE; or {other}",
                     "quota-spent",
                     path,
                 )
@@ -141,7 +139,7 @@ def removed_member_notes(writer: FeedWriter) -> Iterator[Finding]:
         if not store.is_hidden and not any(one.adopted_whole for one in adoptions_of(writer, store)):
             held[store.owner] += here[store.feed_id].held_bytes
             if not store.is_deleted:
-                address = shlex.quote(f"{path_text(store.path)}@{store.owner}")
+                address = quote(f"{path_text(store.path)}@{store.owner}")
                 where = "" if store.readable else ", at a home that may read them"
                 adopt.setdefault(store.owner, f"`collective datastore adopt {address}` keeps its files{where}; ")
     for domain, size_bytes in sorted((+held).items()):

@@ -2,7 +2,6 @@
 a file is, and how old its newest complete backup is."""
 
 import re
-import shlex
 from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping, Sequence, Set
 from dataclasses import dataclass
@@ -18,6 +17,7 @@ from collective.catalog.snapshots.kept import hosted_copies
 from collective.catalog.state.members import RIGHTS_SEQ
 from collective.core.address import member_identity
 from collective.core.errors import CollectiveError
+from collective.core.printable import quote
 from collective.core.sizes import format_count, format_size, format_span, parse_duration
 from collective.health.finding import Finding
 from collective.health.history import HealthHistory
@@ -268,7 +268,7 @@ def copy_findings(
             mend += " members, and others get its copies"
         if homes < store.replicas:  # no waiting helps
             there = "there is only this home" if homes == 1 else f"there are only {homes} homes"
-            fewer = f"collective datastore set {shlex.quote(path)} --replicas {homes}"
+            fewer = f"collective datastore set {quote(path)} --replicas {homes}"
             mend = f"{there}: collective federation invite create brings another, or {fewer} asks for less"
         yield Finding(
             "warning",
@@ -329,7 +329,7 @@ def shared_findings(safety: StoreSafety) -> Iterable[Finding]:
         yield Finding(
             "warning",
             f"{safety.address}: {too_few}, and none are made, since its owner was removed",
-            f"one member takes it over: collective datastore adopt {shlex.quote(safety.address)}; or give it up here:"
+            f"one member takes it over: collective datastore adopt {quote(safety.address)}; or give it up here:"
             f" collective federation purge {member_identity(safety.store.owner)}",
             "orphan-copies-missing",
             safety.address,

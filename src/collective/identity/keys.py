@@ -5,7 +5,6 @@ import stat
 import tempfile
 from contextlib import suppress
 from pathlib import Path
-from shlex import quote
 
 from cryptography import x509
 from cryptography.hazmat.primitives.asymmetric import ec
@@ -17,6 +16,7 @@ from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption,
 from collective.core.disk_errors import disk_error
 from collective.core.errors import Misconfigured
 from collective.core.file_lookup import exists
+from collective.core.printable import quote
 from collective.core.whole_files import replacing_file
 from collective.identity.certificates import X509_ERRORS
 

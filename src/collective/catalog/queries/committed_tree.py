@@ -8,7 +8,6 @@ import json
 import stat
 from collections.abc import Callable, Sequence
 from itertools import repeat
-from shlex import quote
 from typing import TYPE_CHECKING, Any
 lazy from difflib import get_close_matches  # it takes a millisecond
 
@@ -19,6 +18,7 @@ from collective.catalog.tree.namespace import NUMBER_BITS, NUMBER_MASK, join, lo
 from collective.catalog.tree.operations import ROOT_NUMBER, bounded
 from collective.core.errors import NotFound, Refused
 from collective.core.layout import CHUNK_SIZE_BACKUP_BYTES
+from collective.core.printable import quote
 from collective.wire import feed_pb2
 
 if TYPE_CHECKING:

@@ -11,7 +11,6 @@ import math
 import stat
 from collections.abc import Iterable, Sequence
 from contextlib import AbstractContextManager, nullcontext, suppress
-from shlex import quote
 
 from collective.catalog.models import DataStore, Inline, Node, VersionReference, content_in, earlier_content, path_text
 from collective.catalog.permissions import path_covers
@@ -24,6 +23,7 @@ from collective.catalog.tree.inode_tables import CHANGES_PER_SEQ
 from collective.catalog.tree.namespace import NUMBER_BITS, NUMBER_MASK, located
 from collective.catalog.tree.operations import ROOT_NUMBER
 from collective.core.errors import NotFound
+from collective.core.printable import quote
 from collective.core.sizes import format_count
 from collective.wire import feed_pb2
 
@@ -422,6 +422,6 @@ def former_folder_hint(reader: Reader, store: DataStore, rest: bytes) -> str:
             who = "" if store.owner == reader.own_domain else "have its owner "
             return (
                 f"the DataStore {path_text(above.path)} had that path before. To restore from it, {who}move this one"
-                f" aside meanwhile: collective datastore rename {quote(path_text(store.path))} NEW_PATH"
+                f" aside meanwhile: collective datastore rename {quote(store.path)} NEW_PATH"
             )
     return ""

@@ -5,7 +5,6 @@ earlier ones    up to as much again; what they take beyond is not left for files
 """
 
 import json
-import shlex
 import stat
 from collections import Counter
 from collections.abc import Iterable, Mapping
@@ -17,6 +16,7 @@ from collective.catalog.queries.earlier_contents import earlier_contents, member
 from collective.catalog.queries.reader import Reader
 from collective.catalog.tree.operations import RENAME_EXCHANGE
 from collective.core.address import member_identity
+from collective.core.printable import quote
 from collective.core.sizes import format_size
 from collective.wire import submit_pb2
 
@@ -200,7 +200,7 @@ def quota_left(store: DataStore, used: dict[str, int], member: str, earlier: dic
 
 
 def _left(quota: int, used: int, earlier: int, whose: str, path: str, option: str) -> QuotaLeft:
-    address = shlex.quote(path)
+    address = quote(path)
     for_all = 2 * quota - used - earlier
     left = min(quota - used, for_all)
     message = f"the quota of {whose} is {format_size(quota)}, of which {format_size(max(0, left))} are left;"

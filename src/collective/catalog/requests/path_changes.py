@@ -7,13 +7,13 @@ and a step that no longer fits when it is committed is not done.
 
 import stat
 from collections.abc import Iterator
-from shlex import quote
 
 from collective.catalog.models import Node
 from collective.catalog.requests.planner import PAGE_NAMES, Planner, locate, shown_path
 from collective.catalog.state.kept_files import KeptFiles, is_housekeeping, refusal
 from collective.catalog.tree.namespace import NUMBER_MASK, located
 from collective.core.errors import Conflict, NotFound, Refused
+from collective.core.printable import quote
 from collective.core.spool import Spool
 from collective.wire import control_pb2, feed_pb2
 

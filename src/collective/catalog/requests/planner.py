@@ -11,7 +11,6 @@ from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from functools import partial
 from itertools import product
-from shlex import quote
 
 from blake3 import blake3
 
@@ -26,6 +25,7 @@ from collective.catalog.tree.namespace import conflict_name, located
 from collective.catalog.tree.operations import MAX_DEPTH, ROOT_NUMBER
 from collective.core.address import member_identity, validate_name
 from collective.core.errors import Conflict, Corrupt, NotFound
+from collective.core.printable import quote
 from collective.core.spool import Spool
 from collective.wire import control_pb2, feed_pb2, submit_pb2
 

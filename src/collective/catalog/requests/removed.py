@@ -12,7 +12,6 @@ from collections import defaultdict
 from collections.abc import Iterable, Iterator, Sequence
 from functools import cache, partial
 from itertools import islice
-from shlex import quote
 from typing import Any, NamedTuple
 
 from collective.catalog.database.packed_map import PackedMap
@@ -47,7 +46,9 @@ from collective.catalog.requests.second_names import (
 )
 from collective.catalog.tree.inode_tables import COUNT_FILES, is_removed_folder, was_file
 from collective.catalog.tree.operations import ROOT_NUMBER, bounded
+from collective.core.address import quoted_address
 from collective.core.errors import Conflict, Corrupt, NotFound
+from collective.core.printable import quote
 from collective.core.spool import Spool
 from collective.wire import control_pb2, feed_pb2
 
@@ -377,7 +378,7 @@ def _restore_candidates(plan: Planner, request: control_pb2.RestoreRemoved, name
     if not others:
         raise Conflict(
             f"{shown_path(path)} is there",
-            f"its earlier versions: collective versions {quote(shown_path(path, request.owner))};"
+            f"its earlier versions: collective versions {quoted_address(path, request.owner)};"
             " to bring one back: collective restore",
         )
     return others
@@ -392,7 +393,7 @@ def _not_found_hint(plan: Planner, request: control_pb2.RestoreRemoved, names: l
     """The remedy when nothing was removed at a path: a file manager's trash may hold it, or another DataStore."""
     path = request.path
     if held := trashed_namesake(plan.writer, plan.store, names, request.owner):
-        source, target = (quote(shown_path(one, request.owner)) for one in (held, path))
+        source, target = (quoted_address(one, request.owner) for one in (held, path))
         if plan.tree.find(held, request.owner or None) is not None:
             return f"a file manager's trash has that name; put it back there, or: collective mv {source} {target}"
         return f"a file manager's trash had that name: collective trash restore {source} --as {target}"

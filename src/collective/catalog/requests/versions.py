@@ -10,7 +10,6 @@ import math
 import stat
 from bisect import bisect_right
 from collections.abc import Set
-from shlex import quote
 from typing import Any
 
 from collective.catalog.feeds.writer import FeedWriter
@@ -20,6 +19,7 @@ from collective.catalog.queries.reader import Reader
 from collective.catalog.requests.planner import Planner, check_removal_sent, locate, shown_path, trashed_namesake
 from collective.catalog.tree.inode_tables import was_file
 from collective.catalog.tree.namespace import located
+from collective.core.address import quoted_address
 from collective.core.errors import Conflict, NotFound
 from collective.wire import control_pb2, feed_pb2
 
@@ -60,9 +60,9 @@ def list_versions(writer: FeedWriter, path: bytes, owner: str = "") -> list[cont
             check_removal_sent(writer, store, inode, path, owner)
         shown = shown_path(path, owner)
         if inodes:
-            hint = f"a removed folder comes back with: collective trash restore {quote(shown)}"
+            hint = f"a removed folder comes back with: collective trash restore {quoted_address(path, owner)}"
         elif held := trashed_namesake(writer, store, names, owner):
-            hint = f"a file manager's trash got that name: collective versions {quote(shown_path(held, owner))}"
+            hint = f"a file manager's trash got that name: collective versions {quoted_address(held, owner)}"
         else:
             hint = "a moved file takes its versions along. If it was removed afterwards: collective trash list"
         raise NotFound(f"no version of a file is kept at {shown}", hint)
@@ -158,7 +158,7 @@ def _content(
     if not wanted:
         raise NotFound(
             f"{shown_path(request.path)} has no such earlier version",
-            f"see them: collective versions {quote(shown_path(request.path, request.owner))}",
+            f"see them: collective versions {quoted_address(request.path, request.owner)}",
         )
     inodes = _inodes_at(writer, store, names, writer.reader.tree.find(request.path, request.owner or None))
     query = "SELECT content, mtime_ns, inode FROM history WHERE store = ? AND change = ? AND inode IN ({})"

@@ -6,7 +6,6 @@ when none runs, the command takes the home's lock and the very same handlers run
 
 import contextlib
 import os
-import shlex
 from collections.abc import AsyncIterator
 
 from google.protobuf.message import Message
@@ -14,6 +13,7 @@ from google.protobuf.message import Message
 from collective.core.clustered_ids import new_operation_id
 from collective.core.errors import Conflict, Refused, Unreachable
 from collective.core.file_lookup import exists
+from collective.core.printable import quote
 from collective.core.processes import continue_line, is_suspended
 from collective.daemon.coordinator_calls import CoordinatorCalls, over_socket
 from collective.daemon.home_folder import HomeFolder
@@ -55,7 +55,7 @@ async def open_control(home: HomeFolder, *, need_running: bool = False) -> Async
                     raise Refused(
                         f"this home's coordinator runs as another user (uid {home.socket.stat().st_uid})",
                         f"run the command as that user; or stop the coordinator, and give the home and its storage"
-                        f" to this one: sudo chown -R {os.geteuid()} {shlex.quote(os.path.realpath(home.path))}",
+                        f" to this one: sudo chown -R {os.geteuid()} {quote(os.path.realpath(home.path))}",
                     ) from None
                 process = home.listening_process()
                 if process and is_suspended(process):

@@ -7,7 +7,6 @@ names from the database -> folders, links -> contents, several small ones at onc
 import asyncio
 import errno
 import os
-import shlex
 import stat
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator, Mapping
@@ -25,6 +24,7 @@ from collective.core.clock import Clock
 from collective.core.errors import CollectiveError, Conflict, Full, Misconfigured, NotFound, Refused, Unreachable
 from collective.core.file_lookup import exists, is_dir
 from collective.core.layout import SEGMENT_BYTES
+from collective.core.printable import quote
 from collective.core.spool import Spool
 from collective.core.whole_files import sync_folder
 from collective.daemon.commands.fetch_file import (
@@ -374,7 +374,7 @@ def _check_outside_bare_mountpoint(home: Home, destination: Path) -> None:
             raise Misconfigured(
                 f"{folder} is the library's mount point, and nothing is mounted there",
                 "mount the library, or fetch into another folder; if it is no mount point any more:"
-                f" chmod 755 {shlex.quote(str(folder))}",
+                f" chmod 755 {quote(str(folder))}",
             )
 
 

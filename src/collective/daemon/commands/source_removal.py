@@ -21,12 +21,12 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence, Set
 from contextlib import ExitStack, contextmanager, suppress
 from itertools import pairwise
 from pathlib import Path
-from shlex import quote
 
 from collective.core.bounded_map import BoundedMap
 from collective.core.errors import Refused
 from collective.core.file_lookup import exists
 from collective.core.pools import paths_on_branches
+from collective.core.printable import quote
 from collective.daemon.commands.local_tree import (
     STORAGE,
     LocalFile,

@@ -1,6 +1,5 @@
 """Finds settings that are not in force: at the coordinator's start, and when the file is edited later."""
 
-import shlex
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
@@ -17,6 +16,7 @@ from collective.core.address import FederatedAddress, parse_pattern
 from collective.core.errors import CollectiveError, Misconfigured
 from collective.core.file_lookup import exists
 from collective.core.mount_table import real_directory
+from collective.core.printable import quote
 from collective.daemon.config import CoordinatorConfig, DataStoreConfig, config_warnings
 from collective.daemon.config_notify import MediaServerConfig
 from collective.daemon.coordinator.context import CoordinatorSettings, HomeContext
@@ -64,7 +64,7 @@ class ConfigChanges:
                 yield Finding(
                     "warning",
                     f"the DataStore {wanted.path}, which the configuration names, could not be made",
-                    f"collective datastore create {shlex.quote(wanted.path)} says why; or change or remove it in"
+                    f"collective datastore create {quote(wanted.path)} says why; or change or remove it in"
                     " config.json, DATASTORE_MEDIA or DATASTORE_BACKUP",
                     "datastore-unmade",
                     wanted.path,

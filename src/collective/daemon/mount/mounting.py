@@ -9,11 +9,11 @@ from collections.abc import Iterable
 from contextlib import suppress
 from itertools import takewhile
 from pathlib import Path
-from shlex import quote
 
 from collective.core.disk_errors import disk_error
 from collective.core.errors import Misconfigured, NotFound, Unreachable
 from collective.core.mount_table import MOUNT_TABLE, find_mount, read_mount_table, real_directory
+from collective.core.printable import quote
 from collective.core.processes import continue_line, ends_within, is_suspended, process_start
 from collective.daemon.home_folder import HomeFolder
 from collective.daemon.log_files import ERROR_MARK, open_log_file

@@ -11,7 +11,6 @@ however much the file system could give; only root may raise that, in the settin
 import errno
 import os
 import pwd
-import shlex
 import shutil
 import stat
 import subprocess
@@ -21,6 +20,7 @@ from pathlib import Path
 from collective.core.errors import Conflict, Misconfigured, NotFound, Refused, Unreachable
 from collective.core.file_lookup import exists
 from collective.core.mount_table import MOUNT_KIND, find_mount, library_around, real_directory
+from collective.core.printable import quote
 
 BACKING_DEVICES = Path("/sys/class/bdi")
 FUSE_DEVICE = Path("/dev/fuse")
@@ -71,7 +71,7 @@ class Mountpoint:
         clean_stale(self.directory)
         if (entry := find_mount(self.directory)) is not None:
             if entry.kind == MOUNT_KIND:
-                anew = f"use it as it is; to mount it anew: collective umount {shlex.quote(str(self.directory))}"
+                anew = f"use it as it is; to mount it anew: collective umount {quote(str(self.directory))}"
                 raise Misconfigured(f"the library is mounted at {self.directory} already", anew)
             raise Misconfigured(f"something else is mounted at {self.directory}", "mount at an empty directory")
         if (around := library_around(self.directory)) is not None:
@@ -99,7 +99,7 @@ class Mountpoint:
             raise self._not_yours()
 
     def _not_yours(self) -> Misconfigured:
-        make = f"sudo install -d -o {os.geteuid()} {shlex.quote(str(self.directory))}"
+        make = f"sudo install -d -o {os.geteuid()} {quote(str(self.directory))}"
         return Misconfigured(f"you may not mount at {self.directory}", f"mount at a directory of your own, or: {make}")
 
     def __enter__(self) -> Mountpoint:
@@ -166,7 +166,7 @@ def _is_dead(directory: Path) -> bool:
         raise Unreachable(
             f"the mount at {directory} does not answer",
             "its process, or the container that it runs in, is suspended: continue it, or take the mount away:"
-            f" collective umount --lazy {shlex.quote(str(directory))}",
+            f" collective umount --lazy {quote(str(directory))}",
         ) from None
     return any(os.strerror(number) in problem for number in (errno.ENOTCONN, errno.ECONNABORTED))
 

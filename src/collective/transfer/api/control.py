@@ -7,7 +7,6 @@ member. Without a running coordinator the same handlers run in the command's own
 import asyncio
 from collections.abc import AsyncIterator, Iterator
 from dataclasses import dataclass, field
-from shlex import quote
 
 from collective.catalog import Catalog, DataStore, datastores
 from collective.catalog.adopted_datastores import adopt_datastore, adoptable_from
@@ -26,6 +25,7 @@ from collective.catalog.queries.space_used import earlier_bytes
 from collective.catalog.state.validation import MAX_COUNT
 from collective.core.address import FederatedAddress, member_domain, member_identity, parse_address
 from collective.core.errors import CollectiveError, Refused
+from collective.core.printable import quote
 from collective.core.sizes import format_count
 from collective.net.methods import Caller
 from collective.transfer.api.listing import list_tree
@@ -176,7 +176,7 @@ class ControlService:
         stores = [store for store in reader.datastores() if store.feed_id in displaced]
         notes = [_shows_as(store.owner, store.path, reader.tree.shown_path(store)) for store in stores]
         if not all(store.is_orphaned for store in stores):
-            notes.append(f"to free the path again: collective datastore rename {quote(path_text(new.path))} NEW_PATH")
+            notes.append(f"to free the path again: collective datastore rename {quote(new.path)} NEW_PATH")
         return notes
 
     async def _adopt_late_files(self, old: DataStore, new: DataStore) -> control_pb2.DataStoreReply:

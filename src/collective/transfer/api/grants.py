@@ -4,11 +4,10 @@ import asyncio
 import math
 from dataclasses import dataclass
 from functools import partial
-from shlex import quote
 
 from collective.catalog import Catalog, datastores, maintenance
 from collective.catalog.feeds.writer import FeedWriter
-from collective.catalog.models import ORPHANED_HINT, path_text
+from collective.catalog.models import ORPHANED_HINT
 from collective.catalog.permissions import has_expired, path_covers
 from collective.catalog.queries.reader import Reader
 from collective.catalog.rights import Revocation, check_may_share, overlapping, revoke, shorten_to
@@ -22,6 +21,7 @@ from collective.core.address import (
 )
 from collective.core.clock import SKEW_HINT
 from collective.core.errors import NotFound, Refused, Unreachable
+from collective.core.printable import quote
 from collective.net.calls import PING, SHARE_RIGHTS, UNSHARE_RIGHTS
 from collective.net.methods import Caller
 from collective.transfer.api.control import actor_of, domain_meant
@@ -90,7 +90,7 @@ class GrantService:
             remedy = ORPHANED_HINT
         elif not verdict.allowed and subject.domain not in self.catalog.reader.removed_members():
             right = feed_pb2.Right.Name(request.right).lower()
-            line = f"collective datastore grant {quote(path_text(request.path))} {right} {quote(request.subject)}"
+            line = f"collective datastore grant {quote(request.path)} {right} {quote(request.subject)}"
             at_home = store.owner == self.own_address.domain
             remedy = line if at_home else f"{member_identity(store.owner)} can give it: {line}"
         return control_pb2.ExplainRightReply(allowed=verdict.allowed, reason=reason, remedy=remedy)

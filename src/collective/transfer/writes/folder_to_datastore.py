@@ -14,7 +14,6 @@ from collections.abc import Iterator, Sequence
 from contextlib import AsyncExitStack
 from copy import deepcopy
 from dataclasses import dataclass, field
-from shlex import quote
 
 from collective.catalog import Catalog, DataStore, Node, VersionReference, maintenance
 from collective.catalog.datastores import MADE_AT, WAS_AT, configure_datastore, grant_again
@@ -32,6 +31,7 @@ from collective.chunks import decrypt_key_page, encrypt_key_page, page_name
 from collective.core.address import member_identity
 from collective.core.clustered_ids import new_operation_id, new_version_id
 from collective.core.errors import Conflict, Misconfigured, NotFound, Refused
+from collective.core.printable import quote
 from collective.core.sizes import format_count
 from collective.transfer.time_slices import by_count
 from collective.transfer.writes.lease_service import LeaseService
@@ -236,7 +236,7 @@ class _Splitting:
         if lacking := len(wanted) - len(self._layouts):
             raise Conflict(
                 f"this home has no whole copy of {format_count(lacking, 'file')} in it",
-                f"`collective pin {quote(path_text(self._request.path))}` fetches what is missing; try again then",
+                f"`collective pin {quote(self._request.path)}` fetches what is missing; try again then",
             )
 
     def _version(self, new: DataStore, node: Node) -> tuple[feed_pb2.Content, feed_pb2.Layout]:
