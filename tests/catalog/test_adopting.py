@@ -811,3 +811,24 @@ def test_the_old_datastore_is_hidden_also_if_its_grants_arrive_last(world: World
             dave.receiver.receive(entry)
             dave.reader.datastores()  # fills the cache
     assert shown_owners(dave) == [BOB]
+
+
+def test_small_folders_share_entries_and_keep_their_times(world: World) -> None:
+    for number in range(100):
+        world.federation.clock.advance(1)
+        put(world.alice, b"/media/albums/%d/cover" % number)
+    world.federation.sync()
+    before = without_numbers(tree_of(world.bob))
+    world.remove_alice()
+    new = world.adopt(world.bob)
+    assert without_numbers(tree_of(world.carol)) == before
+    assert world.bob.reader.head(new.feed_id).seq < 20
+
+
+def test_a_file_without_a_layout_does_not_stop_the_adoption(world: World) -> None:
+    world.bob.database.execute("DELETE FROM versions WHERE version_id = ?", world.films[0])
+    before = without_numbers(tree_of(world.bob))
+    world.remove_alice()
+    new = world.adopt(world.bob)
+    assert without_numbers(tree_of(world.carol)) == before
+    assert [world.bob.reader.has_version(new.feed_id, film) for film in world.films] == [False, True, True]

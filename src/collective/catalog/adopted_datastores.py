@@ -11,7 +11,6 @@ from collections.abc import Iterator
 from dataclasses import dataclass, field
 from functools import cached_property
 from itertools import chain
-from shlex import quote
 
 from collective.catalog.datastores import begin_feed, check_free, definition_of, grant_again
 from collective.catalog.feeds import store_keys
@@ -31,6 +30,7 @@ from collective.catalog.tree.operations import ROOT_NUMBER
 from collective.core.address import member_identity, parse_address, parse_pattern
 from collective.core.clustered_ids import new_operation_id
 from collective.core.errors import Conflict, Corrupt, Misconfigured, Refused
+from collective.core.printable import quote
 from collective.core.sizes import KIB
 from collective.wire import feed_pb2
 
@@ -241,22 +241,34 @@ class TreeCopier:
         return self.writer.reader.outdated_members()
 
     def all(self) -> Iterator[None]:
-        page = f"SELECT l.name, l.inode, i.mode, i.link_count {CHILDREN} AND l.name > ? ORDER BY l.name"
-        database = self.writer.database
-        folders = [ROOT_NUMBER]
-        while folders:
-            folder = folders.pop()
-            for rows in database.batches(page, self.old.store_number, folder, after=(b"",), size=NAMES_AT_ONCE):
-                with database.change():
-                    for name, number, mode, names in rows:
-                        self._bring(folder, name, number, is_linked=names > 1 and not stat.S_ISDIR(mode))
-                        if stat.S_ISDIR(mode):
-                            folders.append(number)
-                    self._append()
-                yield
-            with database.change():
-                self._set_attributes(folder)
-                self._append()
+        waiting = [(ROOT_NUMBER, b"")]
+        while waiting:
+            with self.writer.database.change():
+                waiting += self._copy_some(waiting)
+            yield
+
+    def _copy_some(self, waiting: list[tuple[int, bytes]]) -> list[tuple[int, bytes]]:
+        """Copy up to NAMES_AT_ONCE names of the last `waiting` folders, each given with the name to continue after.
+        Small folders share an entry. Returns the folders found: they can be filled once that entry is applied."""
+        page = f"SELECT l.name, l.inode, i.mode, i.link_count {CHILDREN} AND l.name > ? ORDER BY l.name LIMIT ?"
+        found, filled, left = [], [], NAMES_AT_ONCE
+        while waiting and left:
+            folder, after = waiting.pop()
+            rows = self.writer.database.rows(page, self.old.store_number, folder, after, left)
+            for name, number, mode, names in rows:
+                self._bring(folder, name, number, is_linked=names > 1 and not stat.S_ISDIR(mode))
+                if stat.S_ISDIR(mode):
+                    found.append((number, b""))
+            if len(rows) == left:
+                waiting.append((folder, rows[-1][0]))
+            else:
+                filled.append(folder)
+            left -= max(len(rows), 1)
+        self._append()
+        for folder in filled:
+            self._set_attributes(folder)
+        self._append()
+        return found
 
     def _bring(self, folder: int, name: bytes, number: int, *, is_linked: bool) -> None:
         """Copy one directory entry. `is_linked`: the file has several hard links."""
@@ -341,6 +353,8 @@ class TreeCopier:
         reader, own = self.writer.reader, self.writer.own_domain
         if not version_id or version_id in self.layouts or reader.has_version(self.new.feed_id, version_id):
             return
+        if not reader.has_version(self.old.feed_id, version_id):
+            return  # a faulty owner published none: that file stays unreadable, and the others are adopted
         layout = reader.committed_layout(self.old.feed_id, version_id)
         holders = reader.holders(self.old.feed_id, version_id)
         holders.sort(key=lambda domain: domain != own)
