@@ -434,3 +434,13 @@ async def test_a_corrupt_note_of_the_disk_is_named(tmp_path: Path) -> None:
     with pytest.raises(Misconfigured) as refused:
         await _open_disk(HomeFolder(tmp_path), NodeSettings("node-01", "", "", tmp_path / "disk", storage_bytes=1), KEY)
     assert "node-01.disk" in refused.value.hint
+
+
+def test_deleting_the_lock_file_lets_no_second_process_in(tmp_path: Path) -> None:
+    home = HomeFolder(tmp_path)
+    with home.locked():
+        home.lock.unlink()
+        with pytest.raises(Conflict, match="another process"), home.locked(0.0):
+            pass
+    with home.locked(0.0):
+        assert home.lock.exists()

@@ -4,7 +4,6 @@ inside."""
 import contextlib
 import json
 import os
-import shlex
 import shutil
 import socket
 import sys
@@ -20,6 +19,7 @@ from collective.core.errors import Conflict, Misconfigured
 from collective.core.file_locks import is_locked, try_lock
 from collective.core.file_lookup import exists, glob, is_dir
 from collective.core.mount_table import MOUNT_TABLE, find_mount, read_mount_table
+from collective.core.printable import quote
 from collective.core.processes import continue_line, is_suspended, process_start
 from collective.core.schema import SCHEMA_VERSION, has_older_schema
 from collective.core.unix_sockets import socket_address
@@ -109,6 +109,14 @@ class _LockNote(NamedTuple):
     schema: int = SCHEMA_VERSION
 
 
+def _try_folder_lock(descriptor: int) -> bool:
+    """True also where folders cannot be locked: a share may lock only what is open for writing. Source: flock(2)."""
+    try:
+        return try_lock(descriptor)
+    except OSError:
+        return True
+
+
 def _live_note(lock: Path) -> _LockNote | None:
     """None if its process has ended, left no note, or runs in another container."""
     try:
@@ -150,7 +158,7 @@ class HomeFolder:
         with contextlib.suppress(Misconfigured):
             if self.path == default_home({**os.environ, "COLLECTIVE_HOME": ""}):
                 return "collective"
-        return f"collective --home {shlex.quote(str(self.path))}"
+        return f"collective --home {quote(str(self.path))}"
 
     @property
     def start_line(self) -> str:
@@ -163,7 +171,7 @@ class HomeFolder:
         if self.has_left():  # a unit takes no further option
             remove = "rm" if kept.startswith("systemctl") else "sudo rm"
             remove = "docker compose run --rm --entrypoint rm SERVICE" if in_container() else remove
-            return f"{remove} {shlex.quote(str(self.path / 'left'))} && {kept}"
+            return f"{remove} {quote(str(self.path / 'left'))} && {kept}"
         return kept
 
     def note_start(self, line: str) -> None:
@@ -298,24 +306,29 @@ class HomeFolder:
         if any(kind.startswith(VIEW_KINDS) for kind in kinds):  # else this is a copy
             raise Misconfigured(
                 f"{self.path} is another path to the running home {path}, or a copy of it",
-                f"name it by that path: --home {shlex.quote(path)}; for a copy, stop that home and its mounts first",
+                f"name it by that path: --home {quote(path)}; for a copy, stop that home and its mounts first",
             )
 
     @contextlib.contextmanager
     def locked(self, wait_seconds: float = LOCK_WAIT_SECONDS) -> Iterator[None]:
-        """Hold the home for writing its feeds. Raises: Conflict while another process does."""
+        """Hold the home for writing its feeds. Raises: Conflict while another process does.
+
+        The folder is locked too, because people delete a lock file that they take for stale.
+        """
         if not is_dir(self.path):
             self.check()
         self.check_no_other_path()
+        descriptors = []
         try:
-            descriptor = os.open(self.lock, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
-        except PermissionError:
-            raise  # the command says whose files they are
-        except OSError as error:
-            raise disk_error(error, f"the home {self.path} cannot be locked") from error
-        try:
+            try:
+                descriptors.append(os.open(self.path, os.O_RDONLY | os.O_DIRECTORY))
+                descriptors.append(os.open(self.lock, os.O_RDWR | os.O_CREAT, 0o600))
+            except PermissionError:
+                raise  # the command says whose files they are
+            except OSError as error:
+                raise disk_error(error, f"the home {self.path} cannot be locked") from error
             deadline = time.monotonic() + wait_seconds
-            while not try_lock(descriptor):
+            while not (_try_folder_lock(descriptors[0]) and try_lock(descriptors[1])):
                 if time.monotonic() > deadline:
                     if self.listening_process():
                         raise Conflict(
@@ -332,7 +345,8 @@ class HomeFolder:
                 shutil.rmtree(self.unfinished, ignore_errors=True)
             yield
         finally:
-            os.close(descriptor)
+            for descriptor in descriptors:
+                os.close(descriptor)
 
     def listening_process(self) -> int:
         """The pid of the coordinator that listens on the control socket, even if it is suspended; 0 for none.

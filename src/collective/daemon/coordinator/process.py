@@ -249,8 +249,8 @@ async def _watch_home(home: HomeFolder, catalog: Catalog) -> None:
     """End the coordinator when its home is deleted, moved or replaced, or its disk fails. Raises: Misconfigured.
 
     A deleted database stays usable, but nothing that it takes in is kept when the coordinator ends. One whose sync
-    failed accepts nothing until it is opened again. Without the lock a second process could write the home's feeds,
-    and without the socket no command or mount reaches this one.
+    failed accepts nothing until it is opened again. Without the lock file an earlier release could write the home's
+    feeds, and without the socket no command or mount reaches this process.
     """
     database, lock_and_socket = FileWatch(*database_files(home.database)), FileWatch(home.lock, home.socket)
     while not (database.change() or lock_and_socket.change()):
