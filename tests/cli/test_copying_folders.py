@@ -1527,6 +1527,15 @@ def test_the_progress_bar_goes_and_spares_a_printed_file(library: Library, sourc
     assert left.startswith("Fetched 1 file")
 
 
+def test_get_fails_when_standard_output_is_closed(library: Library, source: Path) -> None:
+    (source / "letter").write_text("Dear Bob")
+    library.run("put", source / "letter", "/media/")
+    get = [sys.executable, "-m", "collective.cli.main", "--home", str(library.home), "get", "/media/letter", "-"]
+    done = subprocess.run(["sh", "-c", '"$@" >&-', "sh", *get], capture_output=True, text=True, check=False)
+    assert done.returncode
+    assert "standard output is closed" in done.stderr
+
+
 def test_a_current_folder_that_is_gone_is_named(library: Library, source: Path) -> None:
     (gone := source / "gone").mkdir()
     command = [sys.executable, "-m", "collective.cli.main", "--home", str(library.home), "put", ".", "/media/x"]

@@ -313,6 +313,8 @@ def get(address: str, destination: str, at: float | None, exact: bool, quiet: bo
     home = current_home()
     path, owner = path_and_owner(address, home.known_domains())
     to_stdout = destination == "-"
+    if to_stdout and sys.__stdout__ is None:
+        raise Refused("standard output is closed", "name a file to fetch it into")
     for member in run(_catch_up(home, path, owner)):
         note(f"this home may still lack changes of {member}: files may be old or missing")
     if unsent_reason := flush_mounts(home, path, owner) if at is None else "":

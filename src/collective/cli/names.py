@@ -143,7 +143,7 @@ def _print_removal(home: HomeFolder, path: bytes, owner: str) -> None:
 @click.argument("addresses", nargs=-1, required=True)
 @click.option("-p", "parents", is_flag=True, help="Also create missing parent folders; no error when it exists.")
 def mkdir(addresses: tuple[str, ...], parents: bool) -> None:
-    """Create folders."""
+    """Create folders, with mode 755."""
     home = current_folder()
 
     def make(path: bytes, owner: str, more: list[bytes]) -> int:
