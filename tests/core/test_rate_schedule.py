@@ -18,7 +18,17 @@ def test_a_rate_holds_from_its_time_on_and_over_midnight() -> None:
         0,
         0,
     ]
-    for text in ("2M", "2 MB/s", "16Mbps", "2000000 B/s", "16 Mbit/s", "08:00,2 M 23:00,off"):
+    for text in (
+        "2M",
+        "2M/s",
+        "2000k/s",
+        "1953.125KiB/s",
+        "2 MB/s",
+        "16Mbps",
+        "2000000 B/s",
+        "16 Mbit/s",
+        "08:00,2 M 23:00,off",
+    ):
         assert parse_schedule(text).at(700) == 2_000_000
     assert parse_schedule("off").at(700) == parse_schedule("").at(700) == 0
 

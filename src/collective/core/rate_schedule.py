@@ -10,6 +10,7 @@ from collective.core.sizes import parse_size
 LEAST_RATE = 100_000  # bytes per second: a chunk of 8 MiB takes a minute and a half
 _TIME = re.compile(r"([01]?\d|2[0-3]):([0-5]\d)")
 _BITS = re.compile(r"(bits?(/s)?|(?-i:b)ps)$", re.IGNORECASE)
+_PER_SECOND = re.compile(r"(?<!b)/s$")  # 2mb/s may mean bits or bytes
 _SPACE_BEFORE_UNIT = re.compile(r"(?<=\d)\s+(?=[bkmg])", re.IGNORECASE)
 
 
@@ -49,7 +50,7 @@ def _rate(text: str) -> int:
     if text.lower() in ("off", "0"):
         return 0
     try:
-        rate = parse_size(_BITS.sub("", text).removesuffix("B/s")) // (8 if _BITS.search(text) else 1)
+        rate = parse_size(_PER_SECOND.sub("", _BITS.sub("", text))) // (8 if _BITS.search(text) else 1)
     except Misconfigured:
         raise Misconfigured(f"{text!r} is not a rate", "write 2MB/s for bytes, or 16Mbit/s for bits") from None
     if rate < LEAST_RATE:
