@@ -142,3 +142,9 @@ def test_put_and_get_leave_the_bare_mount_point_alone(alice: Home, tmp_path: Pat
     assert "the library's mount point" in alice.ok("get", "--exact", "/media/other", tmp_path / "user").err
     assert not stat.S_IMODE(library.stat().st_mode)
     assert not os.listdir(library)
+    (link := tmp_path / "user/films").symlink_to("elsewhere")
+    alice.ok("put", tmp_path / "user", "/media/links")
+    link.unlink()
+    link.symlink_to(library)
+    alice.ok("get", "--exact", "/media/links", tmp_path / "user")
+    assert os.readlink(link) == "elsewhere"

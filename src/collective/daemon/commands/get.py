@@ -199,7 +199,7 @@ class _Copy:
                     if child.is_directory and not child.readable:
                         self._result.left_out.add("left out, because this home may not read it", inside)
                         continue
-                    if is_bare_mountpoint(self._home, inside):
+                    if (child.is_directory or not inside.is_symlink()) and is_bare_mountpoint(self._home, inside):
                         self._result.left_out.add("left out, because it is the library's mount point here", inside)
                         continue
                     if (target in self._homes and _is_in_use(inside)) or self._cuts_off_a_home(child, inside):
