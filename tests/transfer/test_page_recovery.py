@@ -13,7 +13,7 @@ from transfer.stepped_homes import Home, Homes
 
 from collective.catalog import datastores, holdings
 from collective.catalog.recovery import missing_pages
-from collective.core.errors import Refused, Unreachable
+from collective.core.errors import CollectiveError, Refused, Unreachable
 from collective.transfer.api.federation import VERSIONS_PER_CALL
 from collective.transfer.content.ticket_client import TIMEOUT_SECONDS, RpcTicketProvider
 from collective.transfer.feeds.page_recovery import PageRecovery
@@ -195,3 +195,12 @@ async def test_the_repair_does_not_wait_for_the_lists_of_an_absent_friend(tmp_pa
     assert alice.disk.chunks == bob.disk.chunks | carol.disk.chunks
     assert alice.repair.losses.has_compared()
     homes.federation.close()
+
+
+@pytest.mark.parametrize("error", [Refused("its certificate has ended"), CollectiveError("too many open files")])
+async def test_a_holder_that_could_not_look_loses_no_file(tmp_path: Path, error: CollectiveError) -> None:
+    _, alice = after_a_fire(tmp_path, 3)
+    holders = Mock(fetch_pages=AsyncMock(side_effect=error), first_pages=no_batches)
+    await PageRecovery(alice.catalog, holders).tick(0.0)
+    assert not [*holdings.versions_lost(alice.catalog.writer)]
+    assert missing_pages.pages_wanted(alice.catalog.reader)
