@@ -19,6 +19,7 @@ from collective.catalog.database.connection import database_error
 from collective.catalog.rights import revoke
 from collective.catalog.tree.operations import RENAME_EXCHANGE
 from collective.catalog.tree.overlay import Overlay
+from collective.core.disk_errors import unexpected_error
 from collective.core.errors import CollectiveError, Full, Misconfigured, Refused, Unreachable
 from collective.core.observe import SILENT
 from collective.health.pending_changes import ChangesReport
@@ -586,3 +587,47 @@ async def test_half_a_block_of_numbers_stays_in_stock_and_its_end_is_explained(
     with pytest.raises(Unreachable, match="no inode numbers for new files in /media") as failure:
         await bob.numbers.take(media.feed_id, 1)
     assert media.owner in failure.value.hint
+
+
+EXPIRED = Refused("coord@alice.media.collective shows a certificate that has ended")
+
+
+def fail_first_calls(member: WritingMember, error: CollectiveError, count: int) -> None:
+    call, errors = member.call, [error] * count
+
+    async def failing(*asked: Any) -> Any:
+        if errors:
+            raise errors.pop().bare()
+        return await call(*asked)
+
+    member.call = failing
+
+
+@pytest.mark.parametrize(
+    ("error", "count", "names"),
+    [
+        (EXPIRED, 1, [b"film"]),
+        (EXPIRED, 3, [b"film"]),
+        (unexpected_error(OSError(errno.EMFILE, "Too many open files")).for_others(), 1, [b"film"]),
+        (unexpected_error(KeyError()), 1, []),
+    ],
+)
+async def test_a_change_is_refused_only_for_what_it_contains(
+    members: World, media: DataStore, bob: WritingMember, error: CollectiveError, count: int, names: list[bytes]
+) -> None:
+    film = await bob.make(media.feed_id, b"film", b"content")
+    fail_first_calls(bob, error, count)
+    await bob.submit.submit(media.feed_id, [film], compare_and_set=False)
+    await settled(members, bob)
+    assert members.members["alice"].names(b"/media") == names
+    assert len(outbox.pending(bob.catalog.writer)) == 1 - len(names)
+
+
+async def test_an_owner_whose_certificate_is_refused_counts_as_away(
+    members: World, media: DataStore, bob: WritingMember
+) -> None:
+    """So a mount queues `mkdir`, instead of answering "Permission denied"."""
+    folder = await bob.make(media.feed_id, b"new", mode=FOLDER)
+    fail_first_calls(bob, EXPIRED, 2)
+    with pytest.raises(Unreachable, match="has ended"):
+        await bob.submit.submit(media.feed_id, [folder], compare_and_set=True)

@@ -5,7 +5,7 @@ import os
 import traceback
 from pathlib import Path
 
-from collective.core.errors import CollectiveError, Full, Misconfigured
+from collective.core.errors import INTERNAL_ERROR, CollectiveError, Full, Misconfigured
 
 INODES_HINT = "delete files on it, or make its file system anew with more inodes (`df -i` counts them)"
 THREADS_HINT = "raise the limit: `ulimit -u` or `-v`, TasksMax= in a unit, --pids-limit of a container; or free memory"
@@ -109,7 +109,7 @@ def unexpected_error(error: Exception) -> CollectiveError:
     if isinstance(error, OSError) and is_shortage(error):
         named = disk_error(error, "the coordinator or node cannot answer")
         return CollectiveError(named.message, named.hint).local()  # of no kind: it says nothing about the request
-    return CollectiveError("internal error at the other side")
+    return CollectiveError(INTERNAL_ERROR)
 
 
 def lacks_inodes(folder: str | os.PathLike[str]) -> bool:

@@ -31,7 +31,15 @@ from collective.catalog.commit.outbox import QueuedRow, needless_changes
 from collective.catalog.feeds import rollback_check
 from collective.catalog.feeds.forks import queue_awaits_replay
 from collective.core.backoff import Backoff
-from collective.core.errors import CollectiveError, Full, Misconfigured, Refused, Unreachable, names_removal
+from collective.core.errors import (
+    INTERNAL_ERROR,
+    CollectiveError,
+    Full,
+    Misconfigured,
+    Refused,
+    Unreachable,
+    names_removal,
+)
 from collective.core.halving import in_halves
 from collective.core.rare_events import RareEvents
 from collective.core.tasks import Tasks, TasksByKey
@@ -163,7 +171,7 @@ class OutboxSender:
             if any(change.pages or change.key_pages for change in operations):
                 # the entry will state that the writer holds the version, with its pages
                 await self.catalog.change(outbox.keep_pages, operations)
-            send = partial(self._send, store, compare_and_set=True)
+            send = partial(self._submit, store, compare_and_set=True)
             reply = await self.send_independent(store.feed_id, operations, send)
         done = [
             (change, outcome)
@@ -283,18 +291,30 @@ class OutboxSender:
         return with_refusals(await send(others) if others else Reply(), refused)
 
     async def _send_rows(self, store: DataStore, rows: Sequence[QueuedRow]) -> Reply | CollectiveError:
-        send = partial(self._send, store, compare_and_set=False)
+        send = partial(self._submit, store, compare_and_set=False)
         try:
             return await self.send_independent(store.feed_id, [row.change for row in rows], send)
         except Unreachable, Full, Misconfigured:
             raise  # the owner is away, or this home cannot write just now
-        except Refused as error:
-            if not any(names_removal(error.message, home) for home in (store.owner, self.catalog.own_domain)):
-                # raises too where the cause is a certificate, a clock or a wrong address, and not these changes
-                await self._send(store, (), compare_and_set=False)
-            return error
         except CollectiveError as error:
+            if type(error) is CollectiveError and error.message != INTERNAL_ERROR:
+                raise  # the owner is short of memory or descriptors
             return error
+
+    async def _submit(self, store: DataStore, operations: Sequence[Change], *, compare_and_set: bool) -> Reply:
+        """As `_send`, but a refusal counts only if it is repeated after an empty call was answered. Otherwise its cause
+        is a certificate, a clock or a wrong address, and the owner counts as away."""
+        try:
+            return await self._send(store, operations, compare_and_set=compare_and_set)
+        except Refused as error:
+            if any(names_removal(error.message, home) for home in (store.owner, self.catalog.own_domain)):
+                raise
+        try:
+            await self._send(store, (), compare_and_set=False)
+        except Refused as error:
+            self._queues[store.feed_id].answered = False
+            raise Unreachable(error.message, error.hint) from error
+        return await self._send(store, operations, compare_and_set=compare_and_set)
 
     async def _send(self, store: DataStore, operations: Sequence[Change], *, compare_and_set: bool) -> Reply:
         queue = self._queues[store.feed_id]
