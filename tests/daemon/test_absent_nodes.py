@@ -112,8 +112,9 @@ async def test_a_node_with_an_expired_certificate_counts_as_away(tmp_path: Path)
     found_home(home, clock, "media.collective", "alice.media.collective", Reachability([]), ())
     with home.locked():
         parts = CoordinatorServices(context := open_context(home, clock, SILENT))
-        await register(context.nodes)
-        context.nodes.client.call.side_effect = Refused("it shows a certificate that has ended")
+        context.nodes.client._dial = AsyncMock(side_effect=Refused("it shows a certificate that has ended"))
+        endpoints = [feed_pb2.Endpoint(type="lan", lane="192.0.2.1:8003")]
+        context.nodes.register(control_pb2.RegisterNodeRequest(federated_address=NODE, endpoints=endpoints))
         assert await context.nodes.holding_now(b"", [(b"chunk", 1)]) == {}
         with pytest.raises(Unreachable, match="has ended"):
             await context.nodes.holding(b"", [(b"chunk", 1)])

@@ -1,6 +1,7 @@
 """Homes work for as long as somebody wants them: certificates are renewed at a start, while they run, and by others."""
 
 import datetime
+import os
 import subprocess
 import time
 from concurrent.futures import ThreadPoolExecutor
@@ -275,3 +276,21 @@ def test_status_names_a_clock_that_is_behind_while_the_homes_are_connected(
     wait_for(lambda: "clock is 3 days ahead of that of alice" in bob.ok("status").out, "bob's warning")
     clock.write_text("+0")
     wait_for(lambda: "clock" not in alice.ok("status").out.splitlines()[0], "the warning to end", 60)
+
+
+@pytest.mark.long
+@pytest.mark.timeout(240)
+@pytest.mark.usefixtures("need_fuse")
+def test_fsync_waits_for_the_renewal_after_a_step_of_the_clock(federation: Federation, tmp_path: Path) -> None:
+    clock = tmp_path / "clock"
+    clock.write_text("+0")
+    alice = federation.found("alice", prefix=following(clock))
+    alice.start()
+    alice.ok("datastore", "create", "/backups", "--strategy", "backup")
+    alice.ok("mount", tmp_path / "library")
+    clock.write_text("+100d")
+    with (tmp_path / "library/backups/archive").open("wb", buffering=0) as file:
+        file.write(content := os.urandom(100_000))
+        os.fsync(file.fileno())
+    wait_for(lambda: alice.run("get", "/backups/archive", tmp_path / "back").code == 0, "the file")
+    assert (tmp_path / "back").read_bytes() == content

@@ -191,6 +191,8 @@ async def test_a_certificate_that_expires_while_connected(park, federation):
     connection = await park.connect(port)
     park.clock.ahead_seconds = 7 * 86400.0
     async with asyncio.timeout(5):
+        with pytest.raises(Unreachable, match="expired"):  # not Refused: the call may be repeated
+            await connection.call(WAIT, b"", timeout_seconds=5)
         await connection.closed.wait()
     with pytest.raises(Refused):
         await park.connect(port)

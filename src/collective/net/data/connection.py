@@ -28,6 +28,7 @@ from collective.core.sizes import KIB
 from collective.core.tasks import is_set_within
 from collective.core.versions import DATA_PROTOCOL
 from collective.identity import PeerIdentity, TrustStore
+from collective.identity.certificates import valid_from, valid_until
 from collective.net.data.frames import (
     MAX_BODY_BYTES,
     MAX_HEAD_BYTES,
@@ -343,14 +344,17 @@ class DataConnection(asyncio.BufferedProtocol):
     # ------------------------------------------------------------ trust and time
 
     def _recheck_trust(self) -> None:
-        """Close the connection when the peer is no longer trusted."""
+        """Close the connection when the peer is no longer trusted. If its certificate has expired, calls fail with
+        Unreachable and may be repeated: a new connection shows the renewed one."""
         if self._chain is None or self._reason is not None:
             return
+        now = self._side.clock.wall()
         try:
-            self._side.trust.verify(*self._chain, now=self._side.clock.wall())
+            self._side.trust.verify(*self._chain, now=now)
         except CollectiveError as error:
             self._side.observer.warning("lane.cut", peer=self._who(), reason=error.message)
-            self.refuse(error)
+            is_in_date = valid_from(self._chain[0]) <= now < valid_until(self._chain[0])
+            self.refuse(error if is_in_date else Unreachable(error.message, error.hint))
 
     def _restart_timer(self, seconds: float, action: Callable[[], None]) -> None:
         if self._timer is not None:

@@ -23,7 +23,7 @@ from collective.net.calls import PRESENT
 from collective.net.data.connection import DataConnection
 from collective.transfer.content.shared_memory import SharedSender
 from collective.transfer.content.small_chunks import SMALL_BYTES, Chunk, ask_present, bundles, sizes_of, write_bundle
-from collective.transfer.peers.dialing import Dial, dial_first
+from collective.transfer.peers.dialing import Dial, dial_node
 from collective.transfer.time_slices import by_count
 from collective.wire import control_pb2, lane_pb2
 
@@ -299,7 +299,7 @@ class _Node:
     async def _open(self) -> tuple[DataConnection, int]:
         async with self._gate:
             if self.connection is None or self.connection.is_closed:
-                connection = await dial_first(self._dial, parse_address(self._node.address), self._node.lane_addresses)
+                connection = await dial_node(self._dial, parse_address(self._node.address), self._node.lane_addresses)
                 shown = lane_pb2.PresentRequest(signed_ticket=self._signed_ticket)
                 try:
                     self._handle = (await PRESENT.ask(connection, shown, 10)).handle

@@ -15,7 +15,7 @@ from collective.net.calls import CHUNKS, DELETE, HAS, PRESENT, PUSH, READ, DataM
 from collective.net.data.connection import DataConnection
 from collective.transfer.content.small_chunks import write_bundle
 from collective.transfer.nodes.record import NodeRecord
-from collective.transfer.peers.dialing import Dial, dial_first
+from collective.transfer.peers.dialing import Dial, dial_node
 from collective.transfer.time_slices import by_count
 from collective.wire import lane_pb2
 
@@ -130,7 +130,7 @@ class NodeCalls:
         """The node's connection, which stays open for the block also when it is replaced meanwhile."""
         async with node.dial_lock:
             if node.connection is None or node.connection.is_closed:
-                node.connection = await dial_first(self._dial, node.address, node.places)
+                node.connection = await dial_node(self._dial, node.address, node.places)
             connection = node.connection
         self._in_use.append(connection)
         try:

@@ -311,10 +311,9 @@ class NodeDirectory:
                 found.update(dict.fromkeys(there, node))
                 if there:
                     node.search_rank = -now()
-            except (Unreachable, Refused) as error:  # Refused: an expired certificate, which is soon renewed
+            except Unreachable as error:
                 node.search_rank, node.skipped_until = now(), now() + (now() - began)
-                reason = error.bare() if isinstance(error, Unreachable) else Unreachable(error.message, error.hint)
-                silent.append((node, reason))
+                silent.append((node, error.bare()))
         if not silent or found.keys() >= dict(chunks).keys():
             return found, []
         for node, _ in silent:

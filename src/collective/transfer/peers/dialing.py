@@ -5,7 +5,7 @@ from functools import partial
 from typing import Any, Protocol
 
 from collective.core.address import FederatedAddress
-from collective.core.errors import Unreachable
+from collective.core.errors import Refused, Unreachable
 from collective.net.data.connection import DataConnection
 from collective.net.data.responses import DataHandler
 from collective.net.racing import first_to_succeed
@@ -31,3 +31,12 @@ async def dial_first(dial: Dial, address: FederatedAddress, places: Sequence[str
         connection.abort(Unreachable(f"{address} answered elsewhere sooner"))
 
     return await first_to_succeed([partial(dial, address, place) for place in places], discard)
+
+
+async def dial_node(dial: Dial, address: FederatedAddress, places: Sequence[str]) -> DataConnection:
+    """As `dial_first`, for a storage node. Raises: Unreachable, also if one side refuses the other's certificate: that
+    says nothing about the caller's request, and passes when the certificate is renewed or the clock is set."""
+    try:
+        return await dial_first(dial, address, places)
+    except Refused as error:
+        raise Unreachable(error.message, error.hint) from error
