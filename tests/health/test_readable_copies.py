@@ -13,6 +13,7 @@ from support.reports import status_service
 
 from collective.catalog import Catalog, DataStore, datastores, holdings
 from collective.catalog.adopted_datastores import adopt_datastore
+from collective.catalog.retention.pins import pin
 from collective.catalog.rights import revoke
 from collective.chunks.backend import store_fault
 from collective.chunks.object_client import ObjectClient
@@ -296,6 +297,8 @@ def test_a_friends_datastore_is_named_when_its_files_cannot_be_read(tmp_path: Pa
     (found,) = [one for one in report["notes" if may_sleep else "findings"] if one["kind"] == "shared-unreadable"]
     assert found["message"] == f"/media@{BOB}: 2 files cannot be read now"
     assert BOB in found["mend"]
+    pin(alice.writer, alice.reader.tree.resolve(b"/media"))
+    assert "cannot be read now, unless pinned here" in str(service.document([ANSWERS], peers(bob=State.DEAD)))
     revoke(bob.writer, b"/media", [], "alice@media.collective", now=federation.clock.wall())
     federation.sync()
     report = service.document([ANSWERS], peers(bob=State.DEAD))

@@ -193,7 +193,7 @@ class RemovalService:
         files = "your files" if store.owner == own else f"the files of {owner}"
         if alone := counts.versions_with_fewer(1, others):
             remedy = "fetch them first" if is_known else "have them fetched first"
-            lost = "they are lost unless a home still has a surplus copy"  # statements do not tell
+            lost = "they are lost unless a home still has a pinned or surplus copy"  # statements do not tell
             yield f"{alone} of {files} have no other holder: {remedy}, or {lost}"
         if unsure := counts.versions_with_fewer(1, others - unconfirmed) - alone:
             yield f"{unsure} of {files} may be lost: no home that stays can confirm a copy now"

@@ -13,6 +13,7 @@ from collective.catalog.key_backups import key_backup
 from collective.catalog.models import path_text
 from collective.catalog.proofs import failed_members
 from collective.catalog.queries.copy_totals import copy_totals
+from collective.catalog.retention.pins import pinned
 from collective.catalog.snapshots.kept import hosted_copies
 from collective.catalog.state.members import RIGHTS_SEQ
 from collective.core.address import member_identity
@@ -88,6 +89,7 @@ class StoreSafety:
     unreadable_at_most: int  # `unreadable_now`, and files that may lie on a silent node or failing store alone
     silent_nodes: Mapping[str, Sequence[str]]  # as `ReachableMembers` has them, of the members that are `away`
     counts_on_suspect_disks: bool  # it has copies at a home with a silent node, or at one that is reported lost
+    may_be_pinned: bool = False  # unreadable files: this home has a pin in it, whose copies are not counted
 
     @property
     def path(self) -> str:
@@ -177,6 +179,7 @@ def assess(
         unreadable_at_most=at_most,
         silent_nodes=silent_nodes,
         counts_on_suspect_disks=bool(silent_nodes or lost) or reader.own_domain in away,
+        may_be_pinned=bool(unreadable) and any(one.store.feed_id == store.feed_id for one in pinned(catalog.writer)),
     )
 
 
@@ -339,9 +342,13 @@ def shared_findings(safety: StoreSafety) -> Iterable[Finding]:
     owner = member_identity(safety.store.owner)
     mends = [f"look again when {' or '.join(safety.away)} answers with all its storage nodes"] if safety.away else []
     if safety.without_holder or not mends:
-        gone = f"adopt the DataStore and remove them, or give it up: collective federation purge {owner}"
+        gone = (
+            "adopt the DataStore, which finds pinned and surplus copies, and remove what `status` calls lost then;"
+            f" or give it up: collective federation purge {owner}"
+        )
         mends.append(f"no member is known to hold some of them: {gone if safety.store.is_orphaned else f'ask {owner}'}")
     what = f"{safety.address}: {format_count(safety.unreadable_now or 0, 'file')} cannot be read now"
+    what += ", unless pinned here" if safety.may_be_pinned else ""
     yield Finding("warning", what, "; ".join(mends), "shared-unreadable", safety.address)
 
 
