@@ -1,5 +1,6 @@
 """How long a home waits for a node that its member record names."""
 
+from contextlib import nullcontext
 from pathlib import Path
 from unittest.mock import AsyncMock, Mock
 
@@ -15,6 +16,7 @@ from collective.daemon.coordinator.maintenance import Maintenance
 from collective.daemon.coordinator.wiring import CoordinatorServices
 from collective.daemon.founding import Reachability, found_home
 from collective.daemon.home import Home
+from collective.health.node_findings import node_findings
 from collective.transfer.nodes.absent_nodes import nodes_on_record
 from collective.transfer.nodes.directory import NodeDirectory
 from collective.wire import control_pb2, feed_pb2, lane_pb2
@@ -119,3 +121,26 @@ async def test_a_node_with_an_expired_certificate_counts_as_away(tmp_path: Path)
         with pytest.raises(Unreachable, match="has ended"):
             await context.nodes.holding(b"", [(b"chunk", 1)])
         await parts.close()
+
+
+@pytest.mark.parametrize(
+    ("at_old_place", "is_refused"),
+    [(b"first", True), (b"second", False), (Unreachable("nothing listens"), False)],
+    ids=["a copy", "two addresses", "moved"],
+)
+async def test_a_copy_of_a_running_node_is_refused(at_old_place: bytes | Exception, is_refused: bool) -> None:
+    def request(instance_id: bytes, port: int) -> control_pb2.RegisterNodeRequest:
+        endpoints = [feed_pb2.Endpoint(type="lan", lane=f"192.0.2.1:{port}")]
+        return control_pb2.RegisterNodeRequest(federated_address=NODE, endpoints=endpoints, instance_id=instance_id)
+
+    nodes = NodeDirectory(Mock(), observer := Mock())
+    nodes.register(request(b"first", 8003))
+    answer = lane_pb2.NodeStatusReply(instance_id=at_old_place) if isinstance(at_old_place, bytes) else at_old_place
+    nodes.client.call = AsyncMock(side_effect=[answer] * 2)
+    await nodes.check_no_duplicate(request(b"restarted", 8003))
+    for _ in range(2):
+        with pytest.raises(Refused, match="runs already") if is_refused else nullcontext():
+            await nodes.check_no_duplicate(request(b"second", 8005))
+    assert observer.warning.call_count == is_refused
+    kinds = [finding.kind for finding in node_findings(nodes.all(), {}, "", ("", ""))]
+    assert ("node-duplicate" in kinds) == is_refused

@@ -132,6 +132,7 @@ async def run_node(
             reads_many_layouts=True,
             folder_id=await asyncio.to_thread(folder_id, Path(settings.storage_path)),
             limits_reads=settings.limits.limit_reads,
+            instance_id=service.instance_id,
         )
         async with asyncio.TaskGroup() as group:
             registering = group.create_task(registration.keep(request, places, host, port))

@@ -14,6 +14,7 @@ from collective.core.sizes import format_count, format_size, format_skew
 from collective.health.event_loop_lag import hold_findings
 from collective.health.finding import NAMED_AT_MOST, Finding
 from collective.health.lost_files import SAVE_REMAINS
+from collective.transfer.nodes.directory import DUPLICATE_HINT
 from collective.transfer.nodes.record import NodeRecord
 from collective.wire import lane_pb2
 
@@ -46,6 +47,9 @@ def node_findings(
     with_space = _names_with_space([node for node in nodes if str(node.address) not in draining])
     for node in nodes:
         name = str(node.address)
+        if node.duplicate:
+            what = f"{name} runs twice: at {', '.join(node.places)}, and at {node.duplicate}, which is refused"
+            yield Finding("warning", what, DUPLICATE_HINT, "node-duplicate", name)
         if node.status is None:
             is_own = bool(embedded_log) and name.startswith("node-01@")
             yield _node_down(node, start_error if is_own else None)

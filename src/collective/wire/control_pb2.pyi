@@ -976,6 +976,7 @@ class RegisterNodeRequest(_message.Message):
     PROBLEM_HINT_FIELD_NUMBER: _builtins.int
     FOLDER_ID_FIELD_NUMBER: _builtins.int
     LIMITS_READS_FIELD_NUMBER: _builtins.int
+    INSTANCE_ID_FIELD_NUMBER: _builtins.int
     federated_address: _builtins.str
     capacity: _builtins.int
     storage_path: _builtins.str
@@ -992,6 +993,8 @@ class RegisterNodeRequest(_message.Message):
     """boot id, device and inode of storage_path: tells whether the coordinator sees it too"""
     limits_reads: _builtins.bool
     """programs of its machine must not read that folder past it"""
+    instance_id: _builtins.bytes
+    """as in its status"""
     @_builtins.property
     def labels(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]: ...
     @_builtins.property
@@ -1012,10 +1015,11 @@ class RegisterNodeRequest(_message.Message):
         problem_hint: _builtins.str = ...,
         folder_id: _builtins.bytes = ...,
         limits_reads: _builtins.bool = ...,
+        instance_id: _builtins.bytes = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["capacity", b"capacity", "certificate", b"certificate", "endpoints", b"endpoints", "federated_address", b"federated_address", "folder_id", b"folder_id", "labels", b"labels", "limits_reads", b"limits_reads", "problem", b"problem", "problem_hint", b"problem_hint", "reads_many_layouts", b"reads_many_layouts", "storage_path", b"storage_path"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["capacity", b"capacity", "certificate", b"certificate", "endpoints", b"endpoints", "federated_address", b"federated_address", "folder_id", b"folder_id", "instance_id", b"instance_id", "labels", b"labels", "limits_reads", b"limits_reads", "problem", b"problem", "problem_hint", b"problem_hint", "reads_many_layouts", b"reads_many_layouts", "storage_path", b"storage_path"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -214,6 +214,7 @@ class FederationService:
             return control_pb2.RegisterNodeReply()
         if parse_address(request.federated_address) != identity.address:
             raise Refused(f"{identity.address} registers as {request.federated_address}")
+        await self.nodes.check_no_duplicate(request)
         self.nodes.register(request, self.endpoints)
         self.on_registration(request)
         return control_pb2.RegisterNodeReply(

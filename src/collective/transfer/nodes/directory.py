@@ -31,7 +31,9 @@ STATUS_SECONDS = 1.0  # what a node said of its free space is good for so long
 LATE_SECONDS = 2.0  # an upload waits so long for one node's status while another node can be written to
 START_SECONDS = 20.0  # an upload waits so long for a node that is being started
 REGISTER_SECONDS = 10.0  # for running nodes to register with a coordinator that has started
+DUPLICATE_SECONDS = 2.0  # for a node to show that it still runs; another waits 3 s for its registration
 PROBE_SECONDS = 0.25  # for a silent node to show that it is back, while others answer; a later answer counts too
+DUPLICATE_HINT = "stop the copy; a further node needs an empty folder and a name of its own: collective enroll token"
 
 
 def reachable_addresses(
@@ -90,6 +92,26 @@ class NodeDirectory:
         """Whether an own DataStore has `--overflow`."""
         self.promised_bytes: Callable[[], int] = lambda: 0
         """Bytes that mounts have accepted and not yet stored on the nodes; they do not count as free."""
+
+    async def check_no_duplicate(self, request: control_pb2.RegisterNodeRequest) -> None:
+        """Raises: Refused while another process answers as that node, as after its folder was copied. The two would
+        displace each other, and the chunks of the displaced one would count as lost."""
+        node, places = self._records.get(request.federated_address), [end.lane for end in request.endpoints]
+        if node is None or request.instance_id in (b"", node.instance_id) or places == node.places:
+            return
+        if request.federated_address == self.embedded.address:  # `register` tells it from others by its port
+            return
+        try:
+            async with asyncio.timeout(DUPLICATE_SECONDS):
+                status, _ = await self._ask_status(node)
+        except CollectiveError, TimeoutError:
+            return
+        if status.instance_id == request.instance_id:  # it has several addresses
+            return
+        if not node.duplicate:
+            self._observer.warning("nodes.duplicate", node=str(node.address), at=", ".join(places))
+        node.duplicate, node.duplicate_at = ", ".join(places), asyncio.get_running_loop().time()
+        raise Refused(f"{node.address} runs already, at {', '.join(node.places)}", DUPLICATE_HINT)
 
     def register(
         self, request: control_pb2.RegisterNodeRequest, own_endpoints: Sequence[feed_pb2.Endpoint] = ()
@@ -399,6 +421,8 @@ class NodeDirectory:
             await asyncio.wait([node.probe], timeout=PROBE_SECONDS)
 
     async def _refresh_one(self, node: NodeRecord) -> None:
+        if asyncio.get_running_loop().time() > node.duplicate_at + REGISTER_SECONDS:
+            node.duplicate = ""
         try:
             status, node.missing = await self._ask_status(node)
             if node.instance_id not in (None, status.instance_id):

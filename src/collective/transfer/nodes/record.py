@@ -38,6 +38,8 @@ class NodeRecord:
     directly_served_bytes: int = 0  # relayed from its disk, and not yet in its own count
     is_scrub_due: bool = False  # the next request for its status has it begin one
     instance_id: bytes | None = None  # in its last status
+    duplicate: str = ""  # the place of another process that registers under its name, and is refused …
+    duplicate_at: float = 0.0  # … and when it last was
     probe: asyncio.Task[None] | None = None  # the last request for its status while it was silent
     search_rank: float = 0.0  # lowest first: minus the time of its last hit, or the time of its last failure
     skipped_until: float = 0.0  # by `holding_now`: after a failed search, for as long as that took

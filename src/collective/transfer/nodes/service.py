@@ -92,7 +92,7 @@ class NodeService:
     _senders: dict[bytes, tuple[str, ...]] = field(default_factory=lambda: BoundedMap(SENDERS_KEPT))  # chunk -> members
 
     def __post_init__(self) -> None:
-        self._instance_id = os.urandom(8)
+        self.instance_id = os.urandom(8)
         self._shared = SharedReceiver()
         self._uplink = Uplink()
         self.push_connections = PushConnections(self.dial)
@@ -390,7 +390,7 @@ class NodeService:
         self.served_bytes += request.served_bytes
         self._refuse_if_hung(Misconfigured)
         status = await asyncio.wrap_future(self._status_thread.submit(self.store.watch.timed()(self.store.status)))
-        status.instance_id = self._instance_id
+        status.instance_id = self.instance_id
         status.clock_ahead_seconds = int(self.policy.ahead_seconds(self.clock))
         status.served_bytes, status.received_bytes = self.served_bytes, self.received_bytes
         status.copied_bytes, status.read_bytes = self._uplink.copies.take(), self._uplink.reads.take()
