@@ -351,8 +351,8 @@ class VersionSource:
         self._check_right()
         if self._cached is None or not await self._cached.load_page(index, is_last=True):
             raise Unreachable(
-                f"no home that has the file answers: {'; '.join(reasons) or 'none reports a copy'}",
-                "try again when one of them is back; `collective status` says which are away, or that the file is lost",
+                f"no home sent the list of the file's chunks: {'; '.join(reasons) or 'none reports a copy'}",
+                "`collective status` says which homes have to come back, or that the file is lost",
                 self._away_seconds(reasons),
             )
 
