@@ -120,13 +120,21 @@ async def test_a_node_with_an_expired_certificate_counts_as_away(tmp_path: Path)
         assert await context.nodes.holding_now(b"", [(b"chunk", 1)]) == {}
         with pytest.raises(Unreachable, match="has ended"):
             await context.nodes.holding(b"", [(b"chunk", 1)])
+        await context.nodes.refresh()
+        (finding,) = node_findings(context.nodes.all(), {}, "", ("", ""))
+        assert "has ended" in finding.message
         await parts.close()
 
 
 @pytest.mark.parametrize(
     ("at_old_place", "is_refused"),
-    [(b"first", True), (b"second", False), (Unreachable("nothing listens"), False)],
-    ids=["a copy", "two addresses", "moved"],
+    [
+        (b"first", True),
+        (Misconfigured("its disk hangs"), True),
+        (b"second", False),
+        (Unreachable("nothing listens"), False),
+    ],
+    ids=["a copy", "a copy of a failing one", "two addresses", "moved"],
 )
 async def test_a_copy_of_a_running_node_is_refused(at_old_place: bytes | Exception, is_refused: bool) -> None:
     def request(instance_id: bytes, port: int) -> control_pb2.RegisterNodeRequest:
@@ -136,10 +144,10 @@ async def test_a_copy_of_a_running_node_is_refused(at_old_place: bytes | Excepti
     nodes = NodeDirectory(Mock(), observer := Mock())
     nodes.register(request(b"first", 8003))
     answer = lane_pb2.NodeStatusReply(instance_id=at_old_place) if isinstance(at_old_place, bytes) else at_old_place
-    nodes.client.call = AsyncMock(side_effect=[answer] * 2)
+    nodes.client.call = AsyncMock(side_effect=[answer, Unreachable("it restarts")])
     await nodes.check_no_duplicate(request(b"restarted", 8003))
     for _ in range(2):
-        with pytest.raises(Refused, match="runs already") if is_refused else nullcontext():
+        with pytest.raises(Refused, match="registered already") if is_refused else nullcontext():
             await nodes.check_no_duplicate(request(b"second", 8005))
     assert observer.warning.call_count == is_refused
     kinds = [finding.kind for finding in node_findings(nodes.all(), {}, "", ("", ""))]

@@ -5,7 +5,7 @@ from dataclasses import replace
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any, cast
-from unittest.mock import Mock
+from unittest.mock import AsyncMock, Mock
 
 import pytest
 from cryptography.hazmat.primitives.serialization import Encoding
@@ -115,6 +115,7 @@ def test_a_node_registers_again_when_its_address_changes(monkeypatch: pytest.Mon
 async def test_a_node_registers_and_renews_only_as_itself(tmp_path: Path) -> None:
     federation = TestFederation(tmp_path)
     catalog, own, nodes, renew = federation.add("alice"), federation.keys["alice"], Mock(), Mock()
+    nodes.check_no_duplicate = AsyncMock()
     service = FederationService(
         catalog, nodes, Mock(policy_epoch=1), own.signing_certificate, renew, Mock(), [], Mock()
     )

@@ -48,7 +48,7 @@ def node_findings(
     for node in nodes:
         name = str(node.address)
         if node.duplicate:
-            what = f"{name} runs twice: at {', '.join(node.places)}, and at {node.duplicate}, which is refused"
+            what = f"{name} is registered at {', '.join(node.places)}; a second one at {node.duplicate} is refused"
             yield Finding("warning", what, DUPLICATE_HINT, "node-duplicate", name)
         if node.status is None:
             is_own = bool(embedded_log) and name.startswith("node-01@")
@@ -89,6 +89,8 @@ def _node_down(node: NodeRecord, start_error: tuple[str, str] | None) -> Finding
     name = str(node.address)
     if node.trouble[0]:
         what, mend = f"cannot use its disk: {node.trouble[0]}", node.trouble[1]
+    elif node.refusal[0]:
+        what, mend = f"does not answer: {node.refusal[0]}", node.refusal[1] or "see `collective doctor` at its machine"
     elif start_error is None:
         what, mend = "does not answer", "start it at its machine, with its options there: collective node"
         mend += "; as a service: sudo systemctl start collective-node@USER"
@@ -221,7 +223,7 @@ def overflow_notes(reader: Reader, stuck: Mapping[bytes, int]) -> Iterable[Findi
     for store_id, homes in stuck.items():
         path = path_text(reader.store(store_id).path)
         few = "no other home answers and has" if homes == 1 else f"fewer than {homes} other homes answer and have"
-        fewer = f"ask for fewer copies: collective datastore set {quote(path)} --replicas N"
+        fewer = f"ask for fewer copies: collective datastore set {quote(reader.store(store_id).path)} --replicas N"
         yield Finding(
             "note",
             f"this home is nearly full, and files of {path} cannot move: {few} room",

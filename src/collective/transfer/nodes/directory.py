@@ -33,7 +33,10 @@ START_SECONDS = 20.0  # an upload waits so long for a node that is being started
 REGISTER_SECONDS = 10.0  # for running nodes to register with a coordinator that has started
 DUPLICATE_SECONDS = 2.0  # for a node to show that it still runs; another waits 3 s for its registration
 PROBE_SECONDS = 0.25  # for a silent node to show that it is back, while others answer; a later answer counts too
-DUPLICATE_HINT = "stop the copy; a further node needs an empty folder and a name of its own: collective enroll token"
+DUPLICATE_HINT = (
+    "stop the copy, which may be either of the two, and restart the other;"
+    " a further node needs an empty folder and a name of its own: collective enroll token"
+)
 
 
 def reachable_addresses(
@@ -101,17 +104,25 @@ class NodeDirectory:
             return
         if request.federated_address == self.embedded.address:  # `register` tells it from others by its port
             return
-        try:
-            async with asyncio.timeout(DUPLICATE_SECONDS):
-                status, _ = await self._ask_status(node)
-        except CollectiveError, TimeoutError:
-            return
-        if status.instance_id == request.instance_id:  # it has several addresses
+        # a process that was refused stays so: it must not take over while the first one restarts
+        if request.instance_id != node.duplicate_id and not await self._runs_beside(node, request.instance_id):
             return
         if not node.duplicate:
             self._observer.warning("nodes.duplicate", node=str(node.address), at=", ".join(places))
-        node.duplicate, node.duplicate_at = ", ".join(places), asyncio.get_running_loop().time()
-        raise Refused(f"{node.address} runs already, at {', '.join(node.places)}", DUPLICATE_HINT)
+        node.duplicate, node.duplicate_id = ", ".join(places), request.instance_id
+        node.duplicate_at = asyncio.get_running_loop().time()
+        raise Refused(f"{node.address} is registered already, at {', '.join(node.places)}", DUPLICATE_HINT)
+
+    async def _runs_beside(self, node: NodeRecord, instance_id: bytes) -> bool:
+        """Whether another process than that instance answers at the node's places; one may have several addresses."""
+        try:
+            async with asyncio.timeout(DUPLICATE_SECONDS):
+                status, _ = await self._ask_status(node)
+        except Unreachable, TimeoutError:
+            return False
+        except CollectiveError:  # its disk fails
+            return True
+        return status.instance_id != instance_id
 
     def register(
         self, request: control_pb2.RegisterNodeRequest, own_endpoints: Sequence[feed_pb2.Endpoint] = ()
@@ -433,6 +444,7 @@ class NodeDirectory:
                 status.capacity_bytes, status.free_bytes, status.file_system = status.used_bytes, 0, b""
             node.status, node.is_empty = status, not status.chunk_count
             node.is_reported_silent, node.trouble, node.skipped_until = False, ("", ""), 0.0
+            node.refusal = ("", "")
             if node.is_bucket:  # its quarantine is never emptied, and it does not see repairs on other nodes
                 status.quarantined_count = min(status.quarantined_count, len(node.missing & self.unrepaired))
             if status.is_read_only and node.is_bucket:
@@ -446,6 +458,7 @@ class NodeDirectory:
             node.status = None
             reported = self.start_problems.get(str(node.address), ("", ""))
             node.trouble = reported if isinstance(error, Unreachable) else (error.message, error.hint)
+            node.refusal = (error.message, error.hint) if isinstance(error.__cause__, Refused) else ("", "")
             if not node.is_reported_silent:  # said once, however often it is asked
                 self._observer.warning("nodes.silent", node=str(node.address), reason=error.message)
             node.is_reported_silent = True

@@ -39,6 +39,7 @@ class NodeRecord:
     is_scrub_due: bool = False  # the next request for its status has it begin one
     instance_id: bytes | None = None  # in its last status
     duplicate: str = ""  # the place of another process that registers under its name, and is refused …
+    duplicate_id: bytes = b""  # … its `instance_id` …
     duplicate_at: float = 0.0  # … and when it last was
     probe: asyncio.Task[None] | None = None  # the last request for its status while it was silent
     search_rank: float = 0.0  # lowest first: minus the time of its last hit, or the time of its last failure
@@ -47,6 +48,7 @@ class NodeRecord:
     is_reported_silent: bool = False
     is_reported_without_heads: bool = False
     trouble: tuple[str, str] = ("", "")  # why it cannot store chunks, if known, and the remedy
+    refusal: tuple[str, str] = ("", "")  # the same, when it is silent because a certificate is refused
 
     @property
     def writable_status(self) -> lane_pb2.NodeStatusReply | None:
