@@ -609,6 +609,7 @@ def fail_first_calls(member: WritingMember, error: CollectiveError, count: int) 
         (EXPIRED, 1, [b"film"]),
         (EXPIRED, 3, [b"film"]),
         (unexpected_error(OSError(errno.EMFILE, "Too many open files")).for_others(), 1, [b"film"]),
+        (unexpected_error(MemoryError()).for_others(), 1, [b"film"]),
         (unexpected_error(KeyError()), 1, []),
     ],
 )

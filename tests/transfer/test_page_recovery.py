@@ -204,3 +204,18 @@ async def test_a_holder_that_could_not_look_loses_no_file(tmp_path: Path, error:
     await PageRecovery(alice.catalog, holders).tick(0.0)
     assert not [*holdings.versions_lost(alice.catalog.writer)]
     assert missing_pages.pages_wanted(alice.catalog.reader)
+
+
+async def test_an_error_about_one_version_does_not_keep_back_the_others(tmp_path: Path) -> None:
+    homes, alice = after_a_fire(tmp_path, 50)
+    bad: list[bytes] = []
+
+    async def fetch_pages(domain: str, store_id: bytes, version_id: bytes, names: list[bytes]) -> list[bytes]:
+        if domain == BOB and bad in ([], [version_id]):
+            bad[:] = [version_id]
+            raise CollectiveError("internal error")
+        return await alice.fetch_pages(domain, store_id, version_id, names)
+
+    await PageRecovery(alice.catalog, Mock(fetch_pages=fetch_pages, first_pages=no_batches)).tick(0.0)
+    assert alice.catalog.database.value("SELECT count(*) FROM pages") == 198
+    homes.federation.close()

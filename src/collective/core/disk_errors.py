@@ -106,6 +106,8 @@ def is_shortage(error: BaseException | None) -> bool:
 
 def unexpected_error(error: Exception) -> CollectiveError:
     """The error that a server returns for a handler's unexpected exception. It names only a resource shortage."""
+    if isinstance(error, MemoryError):
+        error = OSError(errno.ENOMEM, os.strerror(errno.ENOMEM))
     if isinstance(error, OSError) and is_shortage(error):
         named = disk_error(error, "the coordinator or node cannot answer")
         return CollectiveError(named.message, named.hint).local()  # of no kind: it says nothing about the request
