@@ -826,9 +826,28 @@ def test_small_folders_share_entries_and_keep_their_times(world: World) -> None:
 
 
 def test_a_file_without_a_layout_does_not_stop_the_adoption(world: World) -> None:
-    world.bob.database.execute("DELETE FROM versions WHERE version_id = ?", world.films[0])
+    content = feed_pb2.Content(size_bytes=5000, version_id=bytes(16))
+    change = feed_pb2.SetContent(inode=world.alice.reader.tree.resolve(b"/media/films/list").number, content=content)
+    operation = feed_pb2.TreeOperation(id=operation_id(), set_content=change)
+    world.alice.writer.append_store(world.old.feed_id, operations=[operation])
+    world.federation.sync()
     before = without_numbers(tree_of(world.bob))
     world.remove_alice()
+    world.bob.writer.observer = observer = Mock()
     new = world.adopt(world.bob)
     assert without_numbers(tree_of(world.carol)) == before
-    assert [world.bob.reader.has_version(new.feed_id, film) for film in world.films] == [False, True, True]
+    assert all(world.carol.reader.has_version(new.feed_id, film) for film in world.films)
+    observer.warning.assert_called_once_with("adoption.unreadable_file", file="list")
+
+
+def test_no_entry_of_an_adoption_has_too_many_operations(world: World) -> None:
+    inode = world.alice.reader.tree.resolve(b"/media/films/list").number
+    with patch.object(adopted_datastores, "MAX_OPERATIONS", 3):
+        xattrs = [feed_pb2.SetXattr(inode=inode, name=b"user.%d" % number) for number in range(8)]
+        operations = [feed_pb2.TreeOperation(id=operation_id(), set_xattr=one) for one in xattrs]
+        world.alice.writer.append_store(world.old.feed_id, operations=operations)
+        world.federation.sync()
+        world.remove_alice()
+        with patch.object(world.bob.writer, "append_store", wraps=world.bob.writer.append_store) as append:
+            world.adopt(world.bob)
+    assert max(len(call.kwargs.get("operations", ())) for call in append.call_args_list) == 3

@@ -13,6 +13,7 @@ from functools import cached_property
 from itertools import chain
 
 from collective.catalog.datastores import begin_feed, check_free, definition_of, grant_again
+from collective.catalog.entries.entry import MAX_OPERATIONS
 from collective.catalog.feeds import store_keys
 from collective.catalog.feeds.followers import followers_ahead
 from collective.catalog.feeds.missing_snapshots import lacks_snapshot
@@ -27,10 +28,9 @@ from collective.catalog.state.stores import NUMBER_GAP
 from collective.catalog.state.validation import check_datastore_path
 from collective.catalog.tree.namespace import conflict_name
 from collective.catalog.tree.operations import ROOT_NUMBER
-from collective.core.address import member_identity, parse_address, parse_pattern
+from collective.core.address import member_identity, parse_address, parse_pattern, quoted_address
 from collective.core.clustered_ids import new_operation_id
 from collective.core.errors import Conflict, Corrupt, Misconfigured, Refused
-from collective.core.printable import quote
 from collective.core.sizes import KIB
 from collective.wire import feed_pb2
 
@@ -157,7 +157,7 @@ def _begin(writer: FeedWriter, old: DataStore, path: bytes, now: float) -> DataS
     _check_may_adopt(writer, old, now)
     check_datastore_path(path)
     if any(store.path == path for store in writer.reader.own_datastores()):
-        address = quote(f"{path_text(old.path)}@{old.owner}")
+        address = quoted_address(old.path, old.owner)
         raise Conflict(
             f"{path_text(path)} is a DataStore of yours already",
             f"choose another path for it: collective datastore adopt {address} NEW_PATH",
@@ -186,7 +186,7 @@ def _check_may_adopt(writer: FeedWriter, old: DataStore, now: float) -> None:
     if old.owner == writer.own_domain:
         hint = ""
         if adopted := reader.find_store(old.adopts):
-            address = quote(f"{path_text(adopted.path)}@{adopted.owner}")
+            address = quoted_address(adopted.path, adopted.owner)
             hint = f"to take files that arrived late, name its former owner: collective datastore adopt {address}"
         raise Refused(f"{shown} is a DataStore of yours", hint)
     if old.owner not in reader.removed_members():
@@ -331,7 +331,7 @@ class TreeCopier:
             if is_damaged(create.content):  # signed anew, it would replace the intact copies at other homes
                 hint = "let another member adopt it, or rebuild the database first (the manual: A broken database)"
                 raise Corrupt(f"the file {path_text(name)} is damaged in this home's database", hint)
-            self._copy_layout(create.content.version_id)
+            self._copy_layout(create.content.version_id, name)
         self._add(creator, actor, ctime_ns, create=create)
         self._bring_xattrs(number, new_number, creator, ctime_ns)
 
@@ -348,13 +348,15 @@ class TreeCopier:
         ctime_ns = self.writer.database.value(query, self.old.store_number, number)
         return conflict_name(name, self.old.owner, ctime_ns, other.to_bytes(8, "little"), digits=10)
 
-    def _copy_layout(self, version_id: bytes) -> None:
+    def _copy_layout(self, version_id: bytes, name: bytes) -> None:
         """Copy a version's layout unchanged, except that it is placed on its present holders and this home."""
         reader, own = self.writer.reader, self.writer.own_domain
         if not version_id or version_id in self.layouts or reader.has_version(self.new.feed_id, version_id):
             return
         if not reader.has_version(self.old.feed_id, version_id):
-            return  # a faulty owner published none: that file stays unreadable, and the others are adopted
+            # a faulty owner published none: that file stays unreadable, and the others are adopted
+            self.writer.observer.warning("adoption.unreadable_file", file=path_text(name))
+            return
         layout = reader.committed_layout(self.old.feed_id, version_id)
         holders = reader.holders(self.old.feed_id, version_id)
         holders.sort(key=lambda domain: domain != own)
@@ -391,7 +393,7 @@ class TreeCopier:
         )
         self.operations.append(operation)
         self.size_bytes += operation.ByteSize()
-        if self.size_bytes >= MAX_PART_BYTES:
+        if self.size_bytes >= MAX_PART_BYTES or len(self.operations) >= MAX_OPERATIONS:
             self._append()
 
     def _append(self) -> None:
