@@ -30,7 +30,7 @@ def bring_datastore_back(writer: FeedWriter, path: bytes) -> DataStore:
         deleted = [one for one in writer.reader.own_datastores() if one.path == _hidden(one.feed_id, path)]
         if not deleted:
             shown = path_text(path)
-            hint = f"files that an unfinished `datastore delete` removed: collective trash restore {quote(shown)}"
+            hint = f"files that an unfinished `datastore delete` removed: collective trash restore {quote(path)}"
             is_there = any(one.path == path for one in writer.reader.own_datastores())
             raise NotFound(f"no DataStore of yours was deleted at {shown}", hint if is_there else "")
         return rename_datastore(writer, deleted[-1].path, path, may_move=True)

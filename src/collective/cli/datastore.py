@@ -216,19 +216,19 @@ def delete(path: str, recursive: bool, dry_run: bool, undo: bool) -> None:
     if info.limits.append_only and info.file_count:
         raise Refused(
             f"{shown} is append-only, and holds {_contents(info)}",
-            f"remove them when they have expired, or first: collective datastore set {quote(shown)} --no-append-only",
+            f"remove them when they have expired, or first: collective datastore set {quote(plain)} --no-append-only",
         )
     if inside and not recursive:
         raise Conflict(
             f"{shown} holds {_contents(info)}",
-            f"delete them too: collective datastore delete {quote(shown)} --recursive",
+            f"delete them too: collective datastore delete {quote(plain)} --recursive",
         )
     paths = [one.path for one in list_datastores(home)]
     folders = tuple(file.path + b"/" for file in inside if stat.S_ISDIR(file.mode))
     if inner := next((one for one in paths if one.startswith(folders)), None):
         raise Conflict(
             f"the DataStore {shown_name(inner)} lies in a folder of {shown}, which therefore cannot be removed",
-            f"move {shown} away from it, and delete it there: collective datastore rename {quote(shown)} NEW_PATH",
+            f"move {shown} away from it, and delete it there: collective datastore rename {quote(plain)} NEW_PATH",
         )
     if dry_run:
         say(f"Would delete {shown} of {info.owner}: {_contents(info)}")
@@ -246,7 +246,7 @@ def delete(path: str, recursive: bool, dry_run: bool, undo: bool) -> None:
         note(*call(home, deletion, control_pb2.DataStoreReply).notes)
     except BaseException as error:  # also Ctrl-C
         if inside and getattr(error, "hint", "") != MOVED:  # else these would act on another DataStore
-            note(f"files may be removed already: repeat the command, or: collective trash restore {quote(shown)}")
+            note(f"files may be removed already: repeat the command, or: collective trash restore {quote(plain)}")
         raise
     say(f"Deleted {shown}: {_contents(info)}")
     if inside:

@@ -7,8 +7,7 @@ from collective.catalog.feeds.writer import FeedWriter
 from collective.catalog.late_files import missed_by_earlier_adopters, own_outdated_adoption
 from collective.catalog.models import path_text
 from collective.catalog.queries.reader import Reader
-from collective.core.address import member_identity
-from collective.core.printable import quote
+from collective.core.address import member_identity, quoted_address
 from collective.health.finding import Finding
 
 
@@ -32,21 +31,21 @@ def late_file_findings(writer: FeedWriter) -> Iterator[Finding]:
     """Own adoptions that were made before the old owner's last entries had arrived."""
     for old in writer.reader.datastores():
         if old.is_orphaned and (new := own_outdated_adoption(writer, old)):
-            path, address = path_text(new.path), f"{path_text(old.path)}@{old.owner}"
+            path, address = path_text(new.path), quoted_address(old.path, old.owner)
             yield Finding(
                 "warning",
                 f"{path} lacks changes by {member_identity(old.owner)} that arrived after you adopted it",
-                f"collective datastore adopt {quote(address)} puts their files into a new folder there",
+                f"collective datastore adopt {address} puts their files into a new folder there",
                 "late-files",
                 path,
             )
     for new in (store for store in writer.reader.own_datastores() if not store.is_deleted):
         for old in missed_by_earlier_adopters(writer, new):
-            address, whose = f"{path_text(old.path)}@{old.owner}", member_identity(old.owner)
+            address, whose = quoted_address(old.path, old.owner), member_identity(old.owner)
             yield Finding(
                 "warning",
                 f"{path_text(new.path)} lacks changes by {whose} that its earlier adopter never took",
-                f"collective datastore adopt {quote(address)} NEW_PATH shows the DataStore as that member left it; or"
+                f"collective datastore adopt {address} NEW_PATH shows the DataStore as that member left it; or"
                 f" give it up here: collective federation purge {whose}",
                 "late-files",
                 address,

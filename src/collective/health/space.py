@@ -16,7 +16,7 @@ from collective.catalog.queries.reader import Reader
 from collective.catalog.retention.release import endings_of
 from collective.catalog.retention.surplus_copies import Version
 from collective.catalog.retention.unneeded_chunks import leaving
-from collective.core.address import member_identity
+from collective.core.address import member_identity, quoted_address
 from collective.core.printable import quote
 from collective.core.sizes import format_size
 from collective.health.finding import Finding
@@ -78,14 +78,14 @@ class ReturningSpace:
         if lost := [path_text(path) for _, path in files]:
             unlock = "".join(
                 f"; that needs `collective datastore set {quote(path)} --no-append-only` until it is done"
-                for path in sorted({path_text(store.path) for store, _ in files if store.limits.append_only})
+                for path in sorted({store.path for store, _ in files if store.limits.append_only})
             )
             named = ", ".join(lost[:NAMED_AT_MOST]) + (", …" if lost[NAMED_AT_MOST:] else "")
             yield Finding(
                 "warning",
                 f"space of removed files does not come back while a version of these lacks its list of chunks: {named}",
                 "start all homes; if this stays, put again or remove those that cannot be read, and then for each of"
-                f" them: collective trash empty {quote(lost[0])} --versions{unlock}",
+                f" them: collective trash empty {quote(files[0][1])} --versions{unlock}",
                 "chunk-lists-lost",
             )
         if (held_back_bytes := self.deletion.held_back_bytes) and self.deletion.held_back_for:
@@ -104,14 +104,16 @@ class ReturningSpace:
             quota, size_bytes = store.limits.quota_bytes, earlier[store.feed_id]
             if quota and size_bytes > NEARLY_ALL * quota and not store.is_deleted:
                 path = path_text(store.path)
-                other = f"delete them for good, if none is needed: collective trash empty {quote(path)} --versions"
+                other = (
+                    f"delete them for good, if none is needed: collective trash empty {quote(store.path)} --versions"
+                )
                 if store.limits.append_only:
                     other = "wait until they expire (`collective df`): the DataStore is append-only"
                 yield Finding(
                     "warning",
                     f"removed files and earlier versions in {path} take {format_size(size_bytes)}; beyond its quota of"
                     f" {format_size(quota)} they leave less room for files",
-                    f"raise it: collective datastore set {quote(path)} --quota SIZE; or {other}",
+                    f"raise it: collective datastore set {quote(store.path)} --quota SIZE; or {other}",
                     "quota-spent",
                     path,
                 )
@@ -139,7 +141,7 @@ def removed_member_notes(writer: FeedWriter) -> Iterator[Finding]:
         if not store.is_hidden and not any(one.adopted_whole for one in adoptions_of(writer, store)):
             held[store.owner] += here[store.feed_id].held_bytes
             if not store.is_deleted:
-                address = quote(f"{path_text(store.path)}@{store.owner}")
+                address = quoted_address(store.path, store.owner)
                 where = "" if store.readable else ", at a home that may read them"
                 adopt.setdefault(store.owner, f"`collective datastore adopt {address}` keeps its files{where}; ")
     for domain, size_bytes in sorted((+held).items()):

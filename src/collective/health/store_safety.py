@@ -16,7 +16,7 @@ from collective.catalog.queries.copy_totals import copy_totals
 from collective.catalog.retention.pins import pinned
 from collective.catalog.snapshots.kept import hosted_copies
 from collective.catalog.state.members import RIGHTS_SEQ
-from collective.core.address import member_identity
+from collective.core.address import member_identity, quoted_address
 from collective.core.errors import CollectiveError
 from collective.core.printable import quote
 from collective.core.sizes import format_count, format_size, format_span, parse_duration
@@ -271,7 +271,7 @@ def copy_findings(
             mend += " members, and others get its copies"
         if homes < store.replicas:  # no waiting helps
             there = "there is only this home" if homes == 1 else f"there are only {homes} homes"
-            fewer = f"collective datastore set {quote(path)} --replicas {homes}"
+            fewer = f"collective datastore set {quote(store.path)} --replicas {homes}"
             mend = f"{there}: collective federation invite create brings another, or {fewer} asks for less"
         yield Finding(
             "warning",
@@ -332,7 +332,8 @@ def shared_findings(safety: StoreSafety) -> Iterable[Finding]:
         yield Finding(
             "warning",
             f"{safety.address}: {too_few}, and none are made, since its owner was removed",
-            f"one member takes it over: collective datastore adopt {quote(safety.address)}; or give it up here:"
+            "one member takes it over: collective datastore adopt"
+            f" {quoted_address(safety.store.path, safety.store.owner)}; or give it up here:"
             f" collective federation purge {member_identity(safety.store.owner)}",
             "orphan-copies-missing",
             safety.address,

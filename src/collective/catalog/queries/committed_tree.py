@@ -70,8 +70,8 @@ class CommittedTree:
                 deleted = path_text(store.path_before)
                 return NotFound(
                     f"the DataStore {deleted} was deleted",
-                    f"to bring it back: collective datastore delete {quote(deleted)} --undo;"
-                    f" for a new one: collective datastore create {quote(deleted)}",
+                    f"to bring it back: collective datastore delete {quote(store.path_before)} --undo;"
+                    f" for a new one: collective datastore create {quote(store.path_before)}",
                 )
         shown_path = path_text(path)
         visible = [store for store in self._stores if owner in (None, store.owner) and not store.is_deleted]
@@ -79,11 +79,11 @@ class CommittedTree:
         near = get_close_matches("/".join(shown_path.split("/")[:2]), known, n=1)
         meant = f"is {near[0]} meant? Else " if near else ""
         folder, _, name = shown_path.rpartition("/")
-        hint = f"make one: collective datastore create {quote(folder or shown_path)}"
+        hint = f"make one: collective datastore create {quote(path.rpartition(b'/')[0] or path)}"
         if owner not in (None, self._own_domain):
             hint = "`collective datastore list` names those that there are"
         elif not folder and "." in name:  # probably a file's name
-            hint = f"a file needs a DataStore in its path, as in {quote(f'/media/{name}')}; `collective ls` lists them"
+            hint = f"a file needs a DataStore in its path, as in {quote(b'/media' + path)}; `collective ls` lists them"
         return NotFound(f"{shown_path} lies in no DataStore" + (f" of {owner}" if owner else ""), meant + hint)
 
     def shown_path(self, store: DataStore) -> bytes:

@@ -22,8 +22,8 @@ def plan_remove(plan: Planner, names: list[bytes], request: control_pb2.RemovePa
     """Unlink a file, or a folder with everything below when `recursive`. Raises: Conflict, NotFound, Refused."""
     shown = shown_path(request.path)
     if not names:
-        shown = shown_path(plan.tree.shown_path(plan.store))  # the bare path may be another member's DataStore
-        raise Refused(f"{shown} is a DataStore", f"delete it with: collective datastore delete {quote(shown)}")
+        top = plan.tree.shown_path(plan.store)  # the bare path may be another member's DataStore
+        raise Refused(f"{shown_path(top)} is a DataStore", f"delete it with: collective datastore delete {quote(top)}")
     parent, existing = plan.existing(request.path, names)
     if existing.is_directory and not request.recursive and plan.tree.list(existing.ino, b"", 1):
         raise Conflict(f"{shown} is not empty", "remove it with rm -r")

@@ -243,9 +243,9 @@ class Planner:
             made = self.made.get((number, name))
             existing = (self.stored_child if make else self.child)(number, name) if made is None else None
             if make and existing is not None and existing.store_id is None:
-                path = self.shown(names[:depth])
+                path = b"/".join([self.store.path, *names[:depth]])
                 raise Conflict(
-                    f"{path} only leads to another DataStore, and takes no files yet",
+                    f"{shown_path(path)} only leads to another DataStore, and takes no files yet",
                     f"ask {member_identity(self.store.owner)} to make it a folder: collective mkdir -p {quote(path)}",
                 )
             if existing is not None:

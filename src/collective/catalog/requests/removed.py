@@ -400,11 +400,11 @@ def _not_found_hint(plan: Planner, request: control_pb2.RestoreRemoved, names: l
     own = plan.writer.reader.own_datastores()
     for store in own:
         if store.is_deleted and path_covers(store.path_before, path):
-            shown = shown_path(store.path_before)
-            undo = f"collective datastore delete {quote(shown)} --undo"
+            shown, quoted = shown_path(store.path_before), quote(store.path_before)
+            undo = f"collective datastore delete {quoted} --undo"
             remedy = f"the DataStore {shown} was deleted. To bring it back: {undo}"
             if any(other.path == store.path_before for other in own):
-                remedy += f"; before that, rename the present one: collective datastore rename {quote(shown)} NEW_PATH"
+                remedy += f"; before that, rename the present one: collective datastore rename {quoted} NEW_PATH"
             return remedy
     if hint := former_folder_hint(plan.writer.reader, plan.store, b"/".join(names)):
         return hint

@@ -29,9 +29,8 @@ from collective.catalog.permissions import path_covers
 from collective.catalog.requests import planners, versions
 from collective.catalog.requests.planner import Plan
 from collective.catalog.tree.operations import ROOT_NUMBER
-from collective.core.address import FederatedAddress
+from collective.core.address import FederatedAddress, quoted_address
 from collective.core.errors import CollectiveError, Conflict, Full, NotFound, Refused, Unreachable
-from collective.core.printable import quote
 from collective.core.tasks import run_all
 from collective.net.commit_paths import files_of, flush_before
 from collective.net.methods import Caller
@@ -437,8 +436,8 @@ class PathChangeService:
 def _check_has_owner(store: DataStore) -> None:
     """Raises: Refused if its owner was removed."""
     if store.is_orphaned:
-        address = f"{path_text(store.path_before)}@{store.owner}"
-        hint = f"a member who may read it can adopt it: collective datastore adopt {quote(address)}"
+        address = quoted_address(store.path_before, store.owner)
+        hint = f"a member who may read it can adopt it: collective datastore adopt {address}"
         if store.is_hidden:
             hint = "it was adopted or purged: `collective datastore list` shows what there is"
         raise Refused(f"{address} cannot be changed: its owner was removed", hint)
