@@ -23,6 +23,7 @@ from collective.daemon.commands.local_tree import read_tree
 from collective.daemon.commands.many_files import Progress
 from collective.daemon.commands.source_removal import SourceRemoval
 from collective.daemon.coordinator_calls import CoordinatorCalls
+from collective.daemon.home import Home
 from collective.daemon.mount import uploads
 from collective.daemon.mount.uploads import Uploader
 from collective.identity import ComponentKind
@@ -275,3 +276,16 @@ async def test_a_large_file_that_the_owners_quota_refuses_does_not_end_a_put() -
     assert [name for name, _ in result.failures.errors] == ["film"]
     with pytest.raises(Full):
         await putting._commit([put.UploadedFile(Mock(size_bytes=100), control_pb2.PutFile(), 0)])
+
+
+async def test_a_mount_asks_for_new_nodes_when_one_is_drained(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(uploads, "UploadPlan", Mock())
+    monkeypatch.setattr(uploads, "NodeClient", Mock(return_value=Mock(aclose=AsyncMock())))
+    home, begin, asked = Home(tmp_path), AsyncMock(), []
+    uploader = Uploader(Mock(drain_stamp=home.drain_stamp), begin, ManualClock())
+    for draining in (None, None, ["node-02"], None, ["node-02", "node-03"]):
+        if draining:
+            home.note_draining(draining)
+        await uploader._use_plan(STORE_ID, 1)
+        asked.append(begin.await_count)
+    assert asked == [1, 1, 2, 2, 3]

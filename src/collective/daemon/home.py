@@ -285,6 +285,14 @@ class Home(HomeFolder):
         with _reading(path := self.path / "draining"):
             return read_text(path).split()
 
+    def drain_stamp(self) -> object:
+        """A value that changes with `draining`, at the cost of one stat(2)."""
+        try:
+            status = os.stat(self.path / "draining")
+        except OSError:
+            return None
+        return status.st_ino, status.st_mtime_ns
+
     # ------------------------------------------------------------ listening.json
 
     def note_listening(self, endpoint: feed_pb2.Endpoint) -> None:

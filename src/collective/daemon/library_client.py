@@ -7,7 +7,7 @@ from their nodes; it needs no coordinator of its own.
 import asyncio
 import contextlib
 from collections import defaultdict
-from collections.abc import AsyncIterator, Mapping, Sequence
+from collections.abc import AsyncIterator, Callable, Mapping, Sequence
 from dataclasses import dataclass
 from functools import partial
 
@@ -53,6 +53,7 @@ class ReadSide:
     fetcher: Fetcher
     provider: RpcTicketProvider
     dial: Dialer
+    drain_stamp: Callable[[], object]  # see `Home`
 
     def refresh_trust(self) -> None:
         """Update the trust store to the present members and revoked machines."""
@@ -155,7 +156,9 @@ async def open_read_side(
         observer=observer,
         disks=disk_reader(home),
     )
-    side = ReadSide(reader, peer_directory, trust, paths, coordinators, credentials, fetcher, provider, dial)
+    side = ReadSide(
+        reader, peer_directory, trust, paths, coordinators, credentials, fetcher, provider, dial, home.drain_stamp
+    )
     side.refresh_trust()
     try:
         yield side

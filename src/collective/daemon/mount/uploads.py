@@ -1,7 +1,8 @@
 """Uploads a mount's contents to this home's nodes; plans and connections are kept from one upload to the next.
 
 The coordinator gives a plan (ticket, secrets, a node) for many uploads at once. It is used until its time or its bytes
-are nearly over, or an upload fails: otherwise each small file would cost a call and a TLS handshake.
+are nearly over, an upload fails or a node begins to be drained: otherwise each small file would cost a call and a TLS
+handshake.
 
 The retry of a content reads and encrypts all that fitted before. So after the nodes were full, a retry first asks for
 space, until 30 times the duration of the failed attempt has passed.
@@ -47,6 +48,7 @@ class _Plan:
     plan: UploadPlan
     until: float
     left_bytes: int
+    drain_stamp: object
     users: int = 0
 
 
@@ -133,7 +135,7 @@ class Uploader:
         """A plan with time and bytes for this upload, which counts among its users from now on."""
         async with self._gates.setdefault(store_id, asyncio.Lock()):
             plan = self._plans.get(store_id)
-            if plan is None or plan.until < self._clock.monotonic() or plan.left_bytes < encrypted_size(size_bytes):
+            if plan is None or not self._is_usable(plan, size_bytes):
                 self._plans.pop(store_id, None)
                 if plan is not None and not plan.users:  # else its last user closes it
                     await plan.client.aclose()
@@ -142,11 +144,15 @@ class Uploader:
             plan.users += 1
             return plan
 
+    def _is_usable(self, plan: _Plan, size_bytes: int) -> bool:
+        is_current = plan.until >= self._clock.monotonic() and plan.drain_stamp == self._side.drain_stamp()
+        return is_current and plan.left_bytes >= encrypted_size(size_bytes)
+
     async def _ask(self, store_id: bytes, size_bytes: int) -> _Plan:
-        limit = max(size_bytes, PLAN_BYTES)
+        limit, drain_stamp = max(size_bytes, PLAN_BYTES), self._side.drain_stamp()
         # the journal has accepted the content, so no space is demanded in advance: the nodes may have most of it
         reply = await self._begin(store_id, limit, 0)
         plan = UploadPlan.of(reply)
         until = self._clock.monotonic() + PLAN_SECONDS
         self._clients.add(client := NodeClient(plan, self._side.dial))
-        return _Plan(reply.key_name, client, plan, until, limit)
+        return _Plan(reply.key_name, client, plan, until, limit, drain_stamp)
