@@ -6,13 +6,15 @@ from pathlib import Path
 from unittest.mock import AsyncMock, Mock
 
 import pytest
-from support.catalogs import TestFederation, put_film, put_versions
+from support.catalogs import TestFederation, commit_path, operation_id, put_film, put_versions
 from support.memory import tmp_path as tmp_path
 
 from collective.admission import LeaveService, RemovalService
 from collective.catalog import datastores, holdings
 from collective.catalog.commit import outbox
+from collective.catalog.deleted_datastores import delete_datastore
 from collective.core.errors import Unreachable
+from collective.health.lost_files import lost_files
 from collective.net.methods import Caller
 from collective.wire import control_pb2, feed_pb2, submit_pb2
 
@@ -131,3 +133,25 @@ async def test_removal_lists_last_copies_of_backups_that_this_home_cannot_read(t
     assert "3 of the files of bob@media.collective may be lost" in await said(bob.own_domain)
     holdings.lose(bob.writer, [(store, versions[0])])
     assert "1 of the files of bob@media.collective have no other holder" in await said()
+
+
+async def test_last_copies_in_a_deleted_datastore_are_listed(tmp_path: Path) -> None:
+    alice = TestFederation(tmp_path).add("alice")
+    datastores.create_datastore(alice.writer, b"/films", feed_pb2.MEDIA, 1, {})
+    put_film(alice, b"/films/film", [alice.own_domain])
+    commit_path(alice, operation_id(), control_pb2.RemovePath(path=b"/films/film"), "client@alice.media.collective")
+    delete_datastore(alice.writer, b"/films")
+    leaving = LeaveService(alice, Mock(), Mock(), Mock(), Mock(), int, AsyncMock(return_value=set()))
+    first, *_ = (await leaving.leave(Mock(), control_pb2.LeaveRequest())).means
+    assert first.startswith("/films (deleted, and still restorable): 1 of your 1 file")
+
+
+async def test_a_file_that_never_came_from_a_removed_writer_is_named_as_lost(tmp_path: Path) -> None:
+    federation = TestFederation(tmp_path)
+    alice, bob = federation.add("alice"), federation.add("bob")
+    store = datastores.create_datastore(alice.writer, b"/media", feed_pb2.MEDIA, 2, {})
+    (version,) = put_versions(alice, store.feed_id, 1, [bob.own_domain, alice.own_domain])
+    assert lost_files(alice.writer) == []
+    removal = feed_pb2.RemoveMember(member_domain=bob.own_domain)
+    alice.writer.append_root([feed_pb2.RootOperation(id=operation_id(), remove_member=removal)])
+    assert lost_files(alice.writer) == [f"/media/{version.hex()}"]

@@ -50,7 +50,7 @@ class LeaveService:
         happened then."""
         unconfirmed = await self.unconfirmed() - {self.catalog.own_domain}
         if request.really:
-            await self._wait_for_unsent()
+            await self._wait_for_unsent(unconfirmed)
         held = await asyncio.to_thread(holdings.held_here, self.catalog.writer, unconfirmed)
         in_mounts = await asyncio.to_thread(list, self._left_in_mounts())
         reply = control_pb2.LeaveReply(means=list(self._consequences(held, unconfirmed, in_mounts)))
@@ -70,11 +70,12 @@ class LeaveService:
             self.stop()
         return reply
 
-    async def _wait_for_unsent(self) -> None:
-        """Give changes that were just made the time to arrive."""
+    async def _wait_for_unsent(self, away: Set[str]) -> None:
+        """Give changes that were just made, and their chunks, the time to arrive at members that are not `away`."""
         quiet = 0
         for _ in range(MOST_POLLS):
-            quiet = 0 if await asyncio.to_thread(self.unsent) or self._queued(outbox.WAITING) else quiet + 1
+            is_busy = await asyncio.to_thread(self.unsent) or self._queued(outbox.WAITING)
+            quiet = 0 if is_busy or holdings.members_lacking_copies(self.catalog.writer).keys() - away else quiet + 1
             if quiet == QUIET_POLLS:
                 return
             await asyncio.sleep(POLL_SECONDS)
@@ -115,9 +116,13 @@ class LeaveService:
         yield "the others show this home as left, and do not warn that it is silent; nothing is deleted, here or there"
 
 
+def _named(held: HeldHere) -> str:
+    return path_text(held.path) + " (deleted, and still restorable)" * held.is_deleted
+
+
 def _own_consequences(stores: Iterable[HeldHere]) -> Iterator[str]:
     for held in stores:
-        path = path_text(held.path)
+        path = _named(held)
         if held.alone:
             yield (
                 f"{path}: {held.alone} of your {format_count(held.versions, 'file')} here"
@@ -134,7 +139,7 @@ def _own_consequences(stores: Iterable[HeldHere]) -> Iterator[str]:
 
 def _foreign_consequences(stores: Iterable[HeldHere]) -> Iterator[str]:
     for held in stores:
-        whose = f"{path_text(held.path)} of {member_identity(held.owner)}"
+        whose = f"{_named(held)} of {member_identity(held.owner)}"
         alone = f"; {held.alone} of them {'is' if held.alone == 1 else 'are'} in no other home" if held.alone else ""
         size = format_size(held.size_bytes)
         yield f"{whose}: copies of {format_count(held.versions, 'file')} lie here ({size}) and cannot be reached{alone}"

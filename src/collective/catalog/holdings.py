@@ -58,9 +58,12 @@ _KEPT_HERE = (
     f"({PLACED_HERE} OR EXISTS (SELECT 1 FROM held h WHERE h.feed_id = v.feed_id AND h.version_id = v.version_id))"
 )
 # A version that a third home got while the owner was full counts as lost at the owner: its writer may be gone by now.
+# So does one that the owner never got from a writer that was removed.
 _COUNTS_AS_LOST = (
     "SELECT 1 FROM placements q CROSS JOIN stated_copies s USING (feed_id, domain, version_id)"
     " WHERE q.feed_id = m.feed_id AND q.version_id = m.version_id AND s.held = (s.domain <> ?1)"
+    " UNION ALL SELECT 1 FROM members r CROSS JOIN versions w ON w.feed_id = m.feed_id AND w.version_id = m.version_id"
+    " WHERE r.removed AND w.writer = r.domain"
 )
 # Lost versions that are placed on this home (?1). In own DataStores the search starts from the missing copies, which
 # are few even after overflow. In others', where all may still be missing, it starts from those stated as lost.
@@ -612,9 +615,9 @@ def held_here(writer: FeedWriter, ignored: Set[str] = frozenset()) -> list[HeldH
     """Totals of what this home holds, also by a pin, for each DataStore: its live versions, or all unreleased ones if
     it is not readable here; without snapshots. For `alone`, copies do not count at the `ignored` members, nor at those
     that lack the DataStore's snapshot. A version that is held after an adoption counts only in the adopted DataStore.
-    Not for event loops."""
+    A deleted DataStore is listed only if it has last copies here. Not for event loops."""
     held = []
-    for store in (one for one in writer.reader.datastores() if one.path == one.path_before):  # not deleted
+    for store in writer.reader.datastores():
         ((versions, size_bytes, alone, alone_bytes),) = writer.database.rows(
             "SELECT count(*), CAST(total(size_bytes) AS INTEGER), sum(alone),"
             " CAST(total(alone * size_bytes) AS INTEGER) FROM (SELECT v.size_bytes,"
@@ -627,6 +630,6 @@ def held_here(writer: FeedWriter, ignored: Set[str] = frozenset()) -> list[HeldH
             store.feed_id,
             next((new.feed_id for new in writer.reader.successors(store, feed_pb2.READ) if not new.is_deleted), None),
         )
-        if versions:
-            held.append(HeldHere(store.path, store.owner, versions, size_bytes, alone, alone_bytes))
+        if alone if (is_deleted := store.path != store.path_before) else versions:
+            held.append(HeldHere(store.path_before, store.owner, versions, size_bytes, alone, alone_bytes, is_deleted))
     return sorted(held, key=lambda each: (each.owner, each.path))

@@ -243,6 +243,7 @@ class HeldHere:
     size_bytes: int
     alone: int
     alone_bytes: int
+    is_deleted: bool = False
 
 
 @dataclass(frozen=True)

@@ -4,6 +4,7 @@ import click
 
 from collective.cli.arguments import current_folder, current_home
 from collective.cli.calls import LARGE_CHANGE_SECONDS, call, read_status
+from collective.cli.mount_flush import flush_mounts
 from collective.cli.printing import json_option, print_result, say, say_lines
 from collective.cli.report_text import describe_peer
 from collective.core.address import member_identity
@@ -94,6 +95,7 @@ def purge(member: str, yes: bool) -> None:
 @json_option
 def leave(yes: bool) -> None:
     """Leave the federation: inform the other members and stop this home's coordinator. Nothing is deleted."""
+    flush_mounts(current_folder(), b"/", "", awaits_uploads=False)  # else they do so when no copy can be made any more
     request = control_pb2.LeaveRequest(really=yes)
     reply = call(current_folder(), request, control_pb2.LeaveReply, LARGE_CHANGE_SECONDS, need_running=True)
     print_result(
