@@ -126,6 +126,11 @@ async def test_a_node_with_an_expired_certificate_counts_as_away(tmp_path: Path)
         await parts.close()
 
 
+def node_request(instance_id: bytes, port: int) -> control_pb2.RegisterNodeRequest:
+    endpoints = [feed_pb2.Endpoint(type="lan", lane=f"192.0.2.1:{port}")]
+    return control_pb2.RegisterNodeRequest(federated_address=NODE, endpoints=endpoints, instance_id=instance_id)
+
+
 @pytest.mark.parametrize(
     ("at_old_place", "is_refused"),
     [
@@ -137,18 +142,27 @@ async def test_a_node_with_an_expired_certificate_counts_as_away(tmp_path: Path)
     ids=["a copy", "a copy of a failing one", "two addresses", "moved"],
 )
 async def test_a_copy_of_a_running_node_is_refused(at_old_place: bytes | Exception, is_refused: bool) -> None:
-    def request(instance_id: bytes, port: int) -> control_pb2.RegisterNodeRequest:
-        endpoints = [feed_pb2.Endpoint(type="lan", lane=f"192.0.2.1:{port}")]
-        return control_pb2.RegisterNodeRequest(federated_address=NODE, endpoints=endpoints, instance_id=instance_id)
-
     nodes = NodeDirectory(Mock(), observer := Mock())
-    nodes.register(request(b"first", 8003))
+    nodes.register(node_request(b"first", 8003))
     answer = lane_pb2.NodeStatusReply(instance_id=at_old_place) if isinstance(at_old_place, bytes) else at_old_place
     nodes.client.call = AsyncMock(side_effect=[answer, Unreachable("it restarts")])
-    await nodes.check_no_duplicate(request(b"restarted", 8003))
+    await nodes.check_no_duplicate(node_request(b"restarted", 8003))
     for _ in range(2):
         with pytest.raises(Refused, match="registered already") if is_refused else nullcontext():
-            await nodes.check_no_duplicate(request(b"second", 8005))
+            await nodes.check_no_duplicate(node_request(b"second", 8005))
     assert observer.warning.call_count == is_refused
     kinds = [finding.kind for finding in node_findings(nodes.all(), {}, "", ("", ""))]
     assert ("node-duplicate" in kinds) == is_refused
+
+
+async def test_a_refused_node_is_admitted_once_the_first_is_given_up() -> None:
+    nodes = NodeDirectory(Mock(), Mock())
+    nodes.register(node_request(b"first", 8003))
+    nodes.client.call = AsyncMock(side_effect=Misconfigured("its disk hangs"))
+    await nodes.check_no_duplicate(node_request(b"first", 8004))  # its own second address
+    with pytest.raises(Refused):
+        await nodes.check_no_duplicate(node_request(b"second", 8005))
+    nodes.client.call.side_effect = Unreachable("switched off")
+    await nodes.refresh()
+    nodes.give_up(NODE)
+    await nodes.check_no_duplicate(node_request(b"second", 8005))

@@ -100,12 +100,13 @@ class NodeDirectory:
         """Raises: Refused while another process answers as that node, as after its folder was copied. The two would
         displace each other, and the chunks of the displaced one would count as lost."""
         node, places = self._records.get(request.federated_address), [end.lane for end in request.endpoints]
-        if node is None or request.instance_id in (b"", node.instance_id) or places == node.places:
+        if node is None or request.instance_id in (b"", node.registered_id) or places == node.places:
             return
         if request.federated_address == self.embedded.address:  # `register` tells it from others by its port
             return
-        # a process that was refused stays so: it must not take over while the first one restarts
-        if request.instance_id != node.duplicate_id and not await self._runs_beside(node, request.instance_id):
+        # a process that was refused must not take over while the first one restarts
+        stays_out = request.instance_id == node.duplicate_id and request.federated_address not in self.given_up
+        if not stays_out and not await self._runs_beside(node, request.instance_id):
             return
         if not node.duplicate:
             self._observer.warning("nodes.duplicate", node=str(node.address), at=", ".join(places))
@@ -147,7 +148,7 @@ class NodeDirectory:
             record.status = None
             self.client.disconnect(record)
         record.capacity_bytes, record.labels = request.capacity, dict(request.labels)
-        record.endpoints, record.places = endpoints, places
+        record.endpoints, record.places, record.registered_id = endpoints, places, request.instance_id
         record.reads_many_layouts = request.reads_many_layouts
         self._registered.set()
         return record

@@ -38,6 +38,7 @@ class NodeRecord:
     directly_served_bytes: int = 0  # relayed from its disk, and not yet in its own count
     is_scrub_due: bool = False  # the next request for its status has it begin one
     instance_id: bytes | None = None  # in its last status
+    registered_id: bytes = b""  # the `instance_id` of its last registration
     duplicate: str = ""  # the place of another process that registers under its name, and is refused …
     duplicate_id: bytes = b""  # … its `instance_id` …
     duplicate_at: float = 0.0  # … and when it last was
