@@ -13,7 +13,7 @@ from transfer.stepped_homes import Home, Homes
 
 from collective.catalog import datastores, holdings
 from collective.catalog.recovery import missing_pages
-from collective.core.errors import CollectiveError, Refused, Unreachable
+from collective.core.errors import INTERNAL_ERROR, CollectiveError, Refused, Unreachable
 from collective.transfer.api.federation import VERSIONS_PER_CALL
 from collective.transfer.content.ticket_client import TIMEOUT_SECONDS, RpcTicketProvider
 from collective.transfer.feeds.page_recovery import PageRecovery
@@ -204,6 +204,7 @@ async def test_a_holder_that_could_not_look_loses_no_file(tmp_path: Path, error:
     await PageRecovery(alice.catalog, holders).tick(0.0)
     assert not [*holdings.versions_lost(alice.catalog.writer)]
     assert missing_pages.pages_wanted(alice.catalog.reader)
+    assert holders.fetch_pages.await_count < 6, "not for each version"
 
 
 async def test_an_error_about_one_version_does_not_keep_back_the_others(tmp_path: Path) -> None:
@@ -213,7 +214,7 @@ async def test_an_error_about_one_version_does_not_keep_back_the_others(tmp_path
     async def fetch_pages(domain: str, store_id: bytes, version_id: bytes, names: list[bytes]) -> list[bytes]:
         if domain == BOB and bad in ([], [version_id]):
             bad[:] = [version_id]
-            raise CollectiveError("internal error")
+            raise CollectiveError(INTERNAL_ERROR)
         return await alice.fetch_pages(domain, store_id, version_id, names)
 
     await PageRecovery(alice.catalog, Mock(fetch_pages=fetch_pages, first_pages=no_batches)).tick(0.0)

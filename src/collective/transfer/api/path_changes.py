@@ -440,7 +440,7 @@ def _check_has_owner(store: DataStore) -> None:
         hint = f"a member who may read it can adopt it: collective datastore adopt {address}"
         if store.is_hidden:
             hint = "it was adopted or purged: `collective datastore list` shows what there is"
-        raise Refused(f"{address} cannot be changed: its owner was removed", hint)
+        raise Refused(f"{path_text(store.path_before)}@{store.owner} cannot be changed: its owner was removed", hint)
 
 
 def _reply(

@@ -20,7 +20,7 @@ from collective.catalog.recovery import missing_pages
 from collective.catalog.retention.surplus_copies import Version
 from collective.chunks import page_name
 from collective.core.batching import Batcher
-from collective.core.errors import CollectiveError, Corrupt, NotFound, Refused, Unreachable
+from collective.core.errors import INTERNAL_ERROR, CollectiveError, Corrupt, NotFound
 from collective.core.layout import VersionLayout
 from collective.core.sizes import KIB, by_size
 from collective.transfer.content.fetch_window import fetch_each
@@ -190,8 +190,8 @@ class PageRecovery:
                     self.catalog.observer.warning("waking.pages_failed", holder=other, reason=error.message)
                 if not isinstance(error, NotFound | Corrupt):  # only these say that it lacks them
                     reached = False
-                if isinstance(error, Unreachable | Refused):  # other errors may concern this version alone
-                    absent.add(other)
+                    if error.message != INTERNAL_ERROR:  # which may concern this version alone
+                        absent.add(other)
                 continue
             if [page_name(page) for page in pages] == names:
                 self._received_bytes += sum(map(len, pages))
