@@ -143,7 +143,7 @@ async def test_last_copies_in_a_deleted_datastore_are_listed(tmp_path: Path) -> 
     delete_datastore(alice.writer, b"/films")
     leaving = LeaveService(alice, Mock(), Mock(), Mock(), Mock(), int, AsyncMock(return_value=set()))
     first, *_ = (await leaving.leave(Mock(), control_pb2.LeaveRequest())).means
-    assert first.startswith("/films (deleted, and still restorable): 1 of your 1 file")
+    assert first.startswith("/films (deleted): 1 of your 1 file")
 
 
 async def test_a_file_that_never_came_from_a_removed_writer_is_named_as_lost(tmp_path: Path) -> None:

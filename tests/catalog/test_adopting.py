@@ -35,7 +35,7 @@ from collective.catalog.state.stores import note_joined
 from collective.chunks.index import ChunkIndex
 from collective.core.errors import Conflict, Corrupt, Misconfigured, NotFound, Refused, Unreachable
 from collective.health.history import HealthHistory
-from collective.health.lost_files import lost_file_findings
+from collective.health.lost_files import lost_file_findings, lost_files
 from collective.health.space import removed_member_notes
 from collective.health.store_safety import assess
 from collective.transfer.api.control import ControlService
@@ -851,3 +851,21 @@ def test_no_entry_of_an_adoption_has_too_many_operations(world: World) -> None:
         with patch.object(world.bob.writer, "append_store", wraps=world.bob.writer.append_store) as append:
             world.adopt(world.bob)
     assert max(len(call.kwargs.get("operations", ())) for call in append.call_args_list) == 3
+
+
+def test_an_adopted_file_is_not_lost_with_its_first_holder(world: World) -> None:
+    """dave has it too, and has not heard of the adoption."""
+    films = put_versions(world.alice, world.old.feed_id, 1, [ALICE, CAROL, world.dave.own_domain])
+    world.federation.sync()
+    for home in (world.carol, world.dave):
+        holdings.hold(home.writer, world.old.feed_id, films)
+    world.federation.sync()
+    world.remove_alice()
+    world.federation.catalogs.pop("dave").close()
+    with patch.object(world.bob.reader, "outdated_members", set):
+        world.adopt(world.bob)
+    removal = feed_pb2.RemoveMember(member_domain=CAROL)
+    world.erin.writer.append_root([feed_pb2.RootOperation(id=operation_id(), remove_member=removal)])
+    world.federation.catalogs.pop("carol").close()
+    world.federation.sync()
+    assert films[0].hex() not in str(lost_files(world.bob.writer))

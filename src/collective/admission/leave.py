@@ -117,7 +117,7 @@ class LeaveService:
 
 
 def _named(held: HeldHere) -> str:
-    return path_text(held.path) + " (deleted, and still restorable)" * held.is_deleted
+    return path_text(held.path) + " (deleted)" * held.is_deleted
 
 
 def _own_consequences(stores: Iterable[HeldHere]) -> Iterator[str]:

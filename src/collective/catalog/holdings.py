@@ -58,12 +58,14 @@ _KEPT_HERE = (
     f"({PLACED_HERE} OR EXISTS (SELECT 1 FROM held h WHERE h.feed_id = v.feed_id AND h.version_id = v.version_id))"
 )
 # A version that a third home got while the owner was full counts as lost at the owner: its writer may be gone by now.
-# So does one that the owner never got from a writer that was removed.
+# So does one that the owner never got from a writer that was removed, unless it is adopted: its holders may have
+# stated it in the old DataStore alone.
 _COUNTS_AS_LOST = (
     "SELECT 1 FROM placements q CROSS JOIN stated_copies s USING (feed_id, domain, version_id)"
     " WHERE q.feed_id = m.feed_id AND q.version_id = m.version_id AND s.held = (s.domain <> ?1)"
-    " UNION ALL SELECT 1 FROM members r CROSS JOIN versions w ON w.feed_id = m.feed_id AND w.version_id = m.version_id"
-    " WHERE r.removed AND w.writer = r.domain"
+    " UNION ALL SELECT 1 FROM versions w CROSS JOIN members r ON r.domain = w.writer AND r.removed"
+    " WHERE w.feed_id = m.feed_id AND w.version_id = m.version_id AND NOT EXISTS (SELECT 1 FROM datastores e"
+    " CROSS JOIN versions a ON a.feed_id = e.feed_id AND a.version_id = w.version_id WHERE e.feed_id <> w.feed_id)"
 )
 # Lost versions that are placed on this home (?1). In own DataStores the search starts from the missing copies, which
 # are few even after overflow. In others', where all may still be missing, it starts from those stated as lost.
@@ -628,7 +630,7 @@ def held_here(writer: FeedWriter, ignored: Set[str] = frozenset()) -> list[HeldH
             writer.own_domain,
             json.dumps(sorted(ignored | followers_without_snapshot(writer, store))),
             store.feed_id,
-            next((new.feed_id for new in writer.reader.successors(store, feed_pb2.READ) if not new.is_deleted), None),
+            next((new.feed_id for new in writer.reader.successors(store, feed_pb2.READ)), None),
         )
         if alone if (is_deleted := store.path != store.path_before) else versions:
             held.append(HeldHere(store.path_before, store.owner, versions, size_bytes, alone, alone_bytes, is_deleted))

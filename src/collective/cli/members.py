@@ -95,9 +95,12 @@ def purge(member: str, yes: bool) -> None:
 @json_option
 def leave(yes: bool) -> None:
     """Leave the federation: inform the other members and stop this home's coordinator. Nothing is deleted."""
-    flush_mounts(current_folder(), b"/", "", awaits_uploads=False)  # else they do so when no copy can be made any more
+    # now, because at the coordinator's stop the owners would get the changes without their chunks
+    unsent = flush_mounts(current_folder(), b"/", "", awaits_uploads=False)
     request = control_pb2.LeaveRequest(really=yes)
     reply = call(current_folder(), request, control_pb2.LeaveReply, LARGE_CHANGE_SECONDS, need_running=True)
+    if unsent:
+        reply.means.insert(0, f"a mount may have changes that are in no other home: {unsent}")
     print_result(
         {"left": reply.left, "means": list(reply.means), "told": list(reply.told), "not_told": list(reply.not_told)}
     )
