@@ -632,6 +632,7 @@ def held_here(writer: FeedWriter, ignored: Set[str] = frozenset()) -> list[HeldH
             store.feed_id,
             next((new.feed_id for new in writer.reader.successors(store, feed_pb2.READ)), None),
         )
-        if alone if (is_deleted := store.path != store.path_before) else versions:
+        is_deleted = store.path != store.path_before
+        if alone or (versions and not is_deleted):
             held.append(HeldHere(store.path_before, store.owner, versions, size_bytes, alone, alone_bytes, is_deleted))
     return sorted(held, key=lambda each: (each.owner, each.path))
