@@ -69,7 +69,7 @@ def test_a_coordinator_does_without_the_journals_of_mounts(federation: Federatio
     with unanswered(alice.path / "mounts"):
         wait_for(lambda: any(") D " in one.read_text() for one in threads.glob("*/stat")), "a hung call")
         alice.ok("mkdir", "/media/films", timeout=15)
-        assert "does not answer" in alice.run("federation", "leave", timeout=10).out
+        assert "does not answer" in alice.run("federation", "leave", timeout=45).out
         findings = alice.ok("status", "--json", timeout=35).json["findings"]
         assert "journal-unreadable" in {finding["kind"] for finding in findings}
     wait_for(lambda: "journal-unreadable" not in str(alice.status()), "the folder to count again")

@@ -233,20 +233,20 @@ def until_parent_stops() -> Iterator[asyncio.Event]:
             loop.remove_reader(stdin)
 
 
-def exit_within(seconds: float, observer: Observer, lock: Path | None = None) -> None:
+def exit_within(seconds: float, observer: Observer, *locks: Path) -> None:
     """End a process that is stopping after so long, as a crash would, with exit code 1.
 
     The kernel keeps a process and its descriptors while one of its threads waits for a hung disk. So its sockets and
-    the file `lock` are released first, and another process can take its place.
+    `locks` (files or folders) are released first, and another process can take its place.
     """
 
     def leave() -> None:
         try:
             observer.error("process.stop_forced", reason=f"it did not stop within {seconds:.0f} s; a disk may hang")
-            null, locked = os.open(os.devnull, os.O_RDWR), lock and os.path.realpath(lock)
+            null, locked = os.open(os.devnull, os.O_RDWR), {os.path.realpath(lock) for lock in locks}
             for link in Path("/proc/self/fd").iterdir():
                 with contextlib.suppress(OSError):
-                    if (target := os.readlink(link)).startswith("socket:") or target == locked:
+                    if (target := os.readlink(link)).startswith("socket:") or target in locked:
                         os.dup2(null, int(link.name))  # not closed: other threads still use the number
         finally:
             os._exit(1)

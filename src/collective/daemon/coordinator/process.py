@@ -152,7 +152,7 @@ async def _serve(
         )
         await stop.wait()
         await leases.close()  # mounts flush their changes while the node still runs
-        exit_within(STOP_SECONDS, context.observer, context.home.lock)
+        exit_within(STOP_SECONDS, context.observer, context.home.lock, context.home.path)
         for task in tasks:
             task.cancel()
 
