@@ -95,7 +95,7 @@ def purge(member: str, yes: bool) -> None:
 @json_option
 def leave(yes: bool) -> None:
     """Leave the federation: inform the other members and stop this home's coordinator. Nothing is deleted."""
-    # now, because at the coordinator's stop the owners would get the changes without their chunks
+    # Mounts also flush when the coordinator stops, but then the owners get the changes without their chunks.
     unsent = flush_mounts(current_folder(), b"/", "", awaits_uploads=False)
     request = control_pb2.LeaveRequest(really=yes)
     reply = call(current_folder(), request, control_pb2.LeaveReply, LARGE_CHANGE_SECONDS, need_running=True)

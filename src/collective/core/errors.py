@@ -13,7 +13,7 @@ from dataclasses import dataclass
 from typing import Self
 
 FORWARDS_NOTHING = "this home forwards nothing"  # a refusal that other homes recognise by its text
-INTERNAL_ERROR = "internal error at the other side"  # likewise
+INTERNAL_ERROR = "internal error at the other side"  # callers tell it from a shortage by its text
 _QUOTED = re.compile(r"""(?<![\w\\])(['"])(?:(?!\1)[^\\]|\\.)*\1""")  # as `repr` writes a text
 _MAY_BE_SECRET = re.compile(r"://|:[^:]*@")  # a URL, whose path may be a topic or key, or USER:PASSWORD@HOST
 # the hint for a command whose DataStore was renamed under it; callers recognise that by it

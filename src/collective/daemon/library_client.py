@@ -53,7 +53,7 @@ class ReadSide:
     fetcher: Fetcher
     provider: RpcTicketProvider
     dial: Dialer
-    drain_stamp: Callable[[], object]  # see `Home`
+    drain_stamp: Callable[[], object]  # changes when a drain of a node begins or ends
 
     def refresh_trust(self) -> None:
         """Update the trust store to the present members and revoked machines."""

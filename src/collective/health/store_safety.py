@@ -89,7 +89,7 @@ class StoreSafety:
     unreadable_at_most: int  # `unreadable_now`, and files that may lie on a silent node or failing store alone
     silent_nodes: Mapping[str, Sequence[str]]  # as `ReachableMembers` has them, of the members that are `away`
     counts_on_suspect_disks: bool  # it has copies at a home with a silent node, or at one that is reported lost
-    may_be_pinned: bool = False  # unreadable files: this home has a pin in it, whose copies are not counted
+    may_be_pinned: bool = False  # a pin of this home may hold files that `unreadable_now` counts
 
     @property
     def path(self) -> str:

@@ -344,7 +344,7 @@ class DataConnection(asyncio.BufferedProtocol):
     # ------------------------------------------------------------ trust and time
 
     def _recheck_trust(self) -> None:
-        """Close the connection when the peer is no longer trusted. If its certificate has expired, calls fail with
+        """Close the connection when the trust store refuses the peer. If its certificate has expired, calls fail with
         Unreachable and may be repeated: a new connection shows the renewed one."""
         if self._chain is None or self._reason is not None:
             return

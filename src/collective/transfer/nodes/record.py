@@ -49,7 +49,7 @@ class NodeRecord:
     is_reported_silent: bool = False
     is_reported_without_heads: bool = False
     trouble: tuple[str, str] = ("", "")  # why it cannot store chunks, if known, and the remedy
-    refusal: tuple[str, str] = ("", "")  # the same, when it is silent because a certificate is refused
+    refusal: tuple[str, str] = ("", "")  # why one side refused the other's certificate, and the remedy
 
     @property
     def writable_status(self) -> lane_pb2.NodeStatusReply | None:
